@@ -647,7 +647,7 @@ class Replica:
                 async with asyncio.timeout(grace):
                     await self._drained
             except TimeoutError:
-                _log.warning("stopping with unanswered requests", requests=len(self._pending))
+                _log.warning("stopping with pending requests", requests=len(self._pending))
         self._stopped = True  # other members may still send messages, but the log is about to be closed
         self._group_commit.reset()
         self._sweeper.stop()

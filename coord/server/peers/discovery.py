@@ -180,7 +180,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
                 method, url, params=fields, auth=discovery.login, timeout=discovery.timeout_s
             )
     except httpx2.TransportError as error:
-        raise NotYet(f"the discovery service does not answer: {str(error) or type(error).__name__}") from error
+        raise NotYet(f"the discovery service is not responding: {str(error) or type(error).__name__}") from error
     except (httpx2.InvalidURL, ValueError) as error:
         raise DiscoveryError(f"discovery: invalid URL: {error}") from error
     problem = f"the discovery service returned {response.status_code}: {response.text[:200].strip()}"
@@ -291,7 +291,7 @@ async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
             for address in own_addresses.keys() & await _addresses(founder[0]):
                 if parse_url(own_addresses[address]).secure != parse_url(founder[0]).secure:
                     raise DiscoveryError(
-                        f"the SRV record {founder[0]} has another scheme than {own_addresses[address]}"
+                        f"the SRV record {founder[0]} has a different scheme than {own_addresses[address]}"
                     )
                 return founder
         except NotYet as error:

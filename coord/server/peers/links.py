@@ -216,7 +216,7 @@ class Peer:
 
     def _reachable_again(self) -> None:
         self._logged, self._reachable_timer = set(), None
-        _log.info("a member can be reached again", member=f"{self.member:x}")
+        _log.info("a member is reachable again", member=f"{self.member:x}")
 
     def _cancel_reachable_timer(self) -> None:
         if self._reachable_timer is not None:

@@ -256,7 +256,9 @@ class Proxy:
                 self._cluster.failed(url, repr(error))
                 sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)
                 if sent and exchange.method not in ("GET", "HEAD"):
-                    raise HttpError(502, f"httpproxy: {url} did not answer; the write may have happened") from error
+                    raise HttpError(
+                        502, f"httpproxy: {url} did not respond; the write may have been applied"
+                    ) from error
         raise HttpError(502, f"httpproxy: unable to get response from {len(endpoints)} endpoint(s)")
 
 

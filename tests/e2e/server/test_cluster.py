@@ -148,7 +148,7 @@ def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProce
         member.stop()
         for writer in writers:
             writer()
-        assert "stopping with unanswered requests" not in member.log()
+        assert "stopping with pending requests" not in member.log()
         member.start(wait=False)
         member.wait_ready()
 
@@ -183,7 +183,7 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
         assert sooner_or_later(lambda: client.lease.keep_alive_once(lease.id)).ttl == 60
         client.put("hanging", "x")
         assert leader_of(others) in others
-        assert "the disk hangs while writing the log" in leader.log()
+        assert "the disk is stalled" in leader.log()
 
 
 @pytest.mark.slow
@@ -262,7 +262,7 @@ def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
         until(lambda: not deaf.running, "the removed member to stop", 30)
         _, found, later = deaf.log().partition("this member was removed")
         assert found
-        assert "reached again" not in later, "the others let it connect before they refuse it, ten times a second"
+        assert "reachable again" not in later, "the others let it connect before they refuse it, ten times a second"
 
 
 def test_a_stopping_leader_transfers_leadership() -> None:

@@ -132,7 +132,7 @@ def test_by_srv_records(four):
     with dns_server("_etcd-server-shop._tcp.example.com.", records) as resolver:
         flags = ["--discovery-srv=example.com", "--discovery-srv-name=shop", f"--discovery-srv-resolver={resolver}"]
         secure = four[0].peer_url.replace("http", "https")
-        check_fails(four[0], "has another scheme", *flags, f"--initial-advertise-peer-urls={secure}")
+        check_fails(four[0], "has a different scheme", *flags, f"--initial-advertise-peer-urls={secure}")
         start(*four, flags=flags)
     check_three_members_and_a_proxy(four)
 
@@ -222,7 +222,7 @@ def test_the_proxy_avoids_failed_members_and_never_repeats_a_write(four):
         with pytest.raises((IncompleteRead, ConnectionError)):
             waiter.answer()
         hanging.kill()
-        assert "may have happened" in write().body
+        assert "may have been applied" in write().body
         hanging.start()
         chosen().kill()
         leader_of(members)
