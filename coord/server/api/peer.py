@@ -192,4 +192,4 @@ class PeerService:
     def _log_refusal(self, address: str, reason: str) -> None:
         if reason not in self._logged and len(self._logged) < _MAX_LOGGED:
             self._logged.add(reason)
-            _log.error("refused another member", peer=address, reason=reason)
+            _log.error("rejected another member", peer=address, reason=reason)

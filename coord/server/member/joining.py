@@ -63,7 +63,7 @@ async def _join(config: ServerConfig, environment: Environment) -> RunningCluste
         CertificateError: A certificate or key file cannot be used.
     """
     urls, dialer = _other_urls(config), environment.dialer(Certificates(config.peer_security))
-    failure = BootRefused(f"there is no log here, and no member of the cluster answers: asked {', '.join(urls)}")
+    failure = BootRefused(f"there is no log here, and no cluster member responds: tried {', '.join(urls)}")
     logged = set[str]()
     deadline = environment.monotonic() + JOIN_SECONDS
     while urls:

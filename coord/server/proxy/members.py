@@ -34,7 +34,7 @@ VIA_KEY = "coord-via"
 """Metadata listing the proxies that a call has passed through. Detects loops through NAT or other proxies."""
 
 _OWN_NAME = secrets.token_hex(8)
-_LOOP = Status(statuses.UNAVAILABLE, "grpc-proxy: the endpoint leads back to the proxy")
+_LOOP = Status(statuses.UNAVAILABLE, "grpc-proxy: the endpoint loops back to the proxy")
 
 _TIMEOUT_S = 2.0
 _POLL_S = 0.05

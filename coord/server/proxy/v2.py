@@ -251,7 +251,7 @@ class Proxy:
                 if response.status_code != HTTPStatus.LOOP_DETECTED or url == endpoints[-1]:
                     return response, url
                 await response.aclose()
-                self._cluster.failed(url, "it leads back to this proxy")
+                self._cluster.failed(url, "it loops back to this proxy")
             except (httpx2.TransportError, TimeoutError) as error:
                 self._cluster.failed(url, repr(error))
                 sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)

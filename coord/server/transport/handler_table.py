@@ -31,7 +31,7 @@ _log = logger(__name__)
 class Rule(enum.Enum):
     """The permission that a caller needs if authentication is enabled."""
 
-    NONE = "none; a handler that needs to know the caller asks for it"
+    NONE = "none; a handler that needs the caller's identity looks it up"
     USER = "any authenticated user"
     KEYS = "permissions on the keys of the request, which the handler or the state machine checks"
     LEASE = "any authenticated user; the handler or the state machine checks the keys of the lease"

@@ -308,7 +308,7 @@ DATA = [
 
 
 class Fuzzer:
-    """Makes calls of non-members. Most values are close to the target's state, or Raft would ignore them early."""
+    """Generates calls from non-members. Most values are close to the target's state, so Raft does not ignore them."""
 
     def __init__(self, it: Target, seed: int) -> None:
         self.messages = 0

@@ -31,7 +31,7 @@ def test_with_low_space_only_alarms_revocations_and_logins_of_root_are_accepted(
 
 
 def test_deletions_are_accepted_while_the_segment_has_room() -> None:
-    """Otherwise nobody could release a lock while the disk is full, and waiters would wait until its lease expires."""
+    """Otherwise no lock could be released while the disk is full, and waiters would block until its lease expires."""
 
     async def check() -> None:
         bench = Bench()

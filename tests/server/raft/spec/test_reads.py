@@ -136,7 +136,7 @@ def test_s102_an_unknown_round_number_confirms_nothing():
 
 
 def test_s102_reordered_responses():
-    """A delayed response to an early round does not undo one to a later round. Two of four others are needed."""
+    """A delayed response to an early round does not override a later one. Two of four other members are needed."""
     member = Member(voters=range(1, 6)).lead()
     for peer in (2, 3):
         member.ack(peer)
