@@ -16,7 +16,7 @@ from tests.support.direct_backend import Place
 
 
 def catch_up(cache: KeyCache | AsyncKeyCache) -> list[CacheChange]:
-    """Let the follower receive the next events; returns the changes."""
+    """Deliver the next events to the follower and return the changes."""
     following: Any = cache._following
     following.follower.move(cache._client._backend)
     try:

@@ -1,4 +1,4 @@
-"""Rate limits: waiting, order of callers, wrong clocks, and lost responses."""
+"""Rate limits: waiting, caller order, clock skew and lost responses."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def wall(place: Place, monkeypatch: pytest.MonkeyPatch) -> Wall:
 
 
 def test_a_forked_child_is_not_mistaken_for_its_parent(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both would number their calls alike, and mistake each other's writes for their own."""
+    """Both would use the same call numbers and mistake each other's writes for their own."""
     mails = RateLimit(place.client(), "mails", 2)
 
     def caller() -> bytes:
@@ -76,7 +76,7 @@ def test_a_rejected_call_consumes_no_tokens(place: Place, wall: Wall) -> None:
     client, other = place.client(), place.client()
     mails = RateLimit(client, "mails", 2, per="1h")
     assert [mails.try_acquire() for _ in range(4)] == [True, True, False, False]
-    assert len(client.requests) == 2  # no request while it is known that there are no tokens
+    assert len(client.requests) == 2  # no request is sent while the bucket is known to be empty
     with pytest.raises(WaitTimeout, match="retry in 1800") as caught:
         RateLimit(other, "mails", 2, per="1h").acquire(timeout=10)
     assert caught.value.retry_after == pytest.approx(1800, abs=1)

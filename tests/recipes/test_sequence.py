@@ -33,7 +33,7 @@ def test_a_block_takes_one_request() -> None:
     assert two.next() == 101
     assert [one.next(), one.next()] == [100, 111]
     assert one.take(2) == range(211, 213)
-    assert one.next() == 213  # the rest of the block is a gap, so that ids keep growing
+    assert one.next() == 213  # the rest of the block is skipped, so IDs keep increasing
 
 
 def test_start() -> None:

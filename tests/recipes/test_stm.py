@@ -80,7 +80,7 @@ def test_everything_is_read_at_one_revision() -> None:
 
 
 def disturbing(place: Place, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
-    """A function that adds one. During its first runs, others change the key."""
+    """A function that increments the key. Other clients change the key during its first runs."""
     left = [times]
 
     def work(txn: Transaction) -> int:

@@ -1,4 +1,4 @@
-"""Unit tests of topics, on a backend without a network."""
+"""Topics, on the in-process backend."""
 
 from __future__ import annotations
 

@@ -17,10 +17,10 @@ class Source(NamedTuple):
     """One Python file.
 
     Attributes:
-        path: relative to the repository.
-        module: dotted name it is imported by.
-        text: its text.
-        tree: its syntax tree.
+        path: Path relative to the repository root.
+        module: Dotted module name.
+        text: The source code.
+        tree: The syntax tree.
     """
 
     path: Path
@@ -39,7 +39,7 @@ def _walk(folder: Path) -> Iterator[Path]:
         hidden = path.name.startswith(".") and path.name != ".ci"
         if hidden or path.name in _SKIPPED or path.name.endswith(".egg-info"):
             continue
-        if path.is_symlink():  # coord/recipes and coord/integrations show the folders at the top
+        if path.is_symlink():  # coord/recipes and coord/integrations link to the top-level folders
             continue
         if path.is_dir():
             yield from _walk(path)
@@ -48,7 +48,7 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 
 def text_files() -> Iterator[Path]:
-    """Every text file of the repository, relative to it; generated ones left out."""
+    """Return the relative paths of all text files in the repository, except generated ones."""
     for path in _walk(ROOT):
         if path.suffix in _TEXT and "_pb2" not in path.name:
             yield path.relative_to(ROOT)
@@ -64,7 +64,7 @@ def module_name(path: Path) -> str:
 
 @functools.cache
 def python_files() -> tuple[Source, ...]:
-    """Every Python file of the repository, parsed; generated ones left out."""
+    """Parse all Python files in the repository, except generated ones."""
     found = []
     for path in text_files():
         if path.suffix == ".py":
@@ -74,17 +74,17 @@ def python_files() -> tuple[Source, ...]:
 
 
 def library() -> tuple[Source, ...]:
-    """What is shipped: coord with recipes and integrations."""
+    """Return the shipped sources: coord, its recipes and its integrations."""
     return tuple(source for source in python_files() if source.module.split(".")[0] == "coord")
 
 
 def sample(text: str, module: str = "coord.sample") -> Source:
-    """A made-up file, to show that a rule can fail."""
+    """Create a fake file, to show that a rule can fail."""
     return Source(Path(module.replace(".", "/") + ".py"), module, text, ast.parse(text))
 
 
 def imported(source: Source) -> Iterator[tuple[int, str]]:
-    """Line and dotted name of everything a file imports, inside functions too; relative names are made absolute."""
+    """Find the line and absolute dotted name of every import in a file, including those inside functions."""
     for node in ast.walk(source.tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -100,5 +100,5 @@ def imported(source: Source) -> Iterator[tuple[int, str]]:
 
 
 def report(offences: list[str]) -> None:
-    """Fail with all offences, one a line."""
+    """Fail with all violations, one per line."""
     assert not offences, "\n".join(["", *offences])

@@ -1,4 +1,4 @@
-"""Every dependency has its reason in docs/dependencies.md, nothing stands there that is not used; all is packaged."""
+"""docs/dependencies.md justifies every dependency and lists no unused ones, and every package is shipped."""
 
 import re
 import tomllib
@@ -18,7 +18,7 @@ def declared() -> set[str]:
 
 
 def explained() -> dict[str, str]:
-    """Name and reason of each row of the tables."""
+    """Return the name and reason from each table row."""
     rows = re.findall(r"^\| `([^`]+)` \|(.*)\|$", (ROOT / "docs" / "dependencies.md").read_text(), re.MULTILINE)
     return {name.lower(): rest for name, rest in rows}
 
@@ -30,12 +30,12 @@ def test_each_dependency_has_a_reason():
 
 
 def test_no_reason_without_dependency():
-    tools = {"etcd-server", "etcd-client", "setuptools", "grpcio-tools"}  # not Python packages that are installed
+    tools = {"etcd-server", "etcd-client", "setuptools", "grpcio-tools"}  # not installable Python packages
     report([f"pyproject.toml does not name {name}" for name in sorted(set(explained()) - declared() - tools)])
 
 
 def test_floors_are_those_of_the_project():
-    """The first cell behind a name that is always installed is the lowest version that was tried."""
+    """For a required dependency, the cell after the name is the lowest tested version."""
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     wanted = [each for each in wanted if "python_version" not in each]  # higher floors for newer Pythons
     floors = {match[1].lower(): match[2] for each in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", each))}
@@ -45,7 +45,7 @@ def test_floors_are_those_of_the_project():
 
 
 def test_every_package_is_installed():
-    """A wheel has only what is listed: one was made without the package that connects members."""
+    """A wheel contains only the listed packages. One was once built without the peer transport."""
     listed = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
     found = {"coord", *(f"coord.{each}" for each in ("recipes", "integrations"))}
     for folder in ("coord", "recipes", "integrations"):

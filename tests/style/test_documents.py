@@ -1,4 +1,4 @@
-"""The documentation agrees with the code: errors, flags, differences to etcd, commands. All links work."""
+"""The documentation matches the code (errors, flags, differences from etcd, commands), and all links work."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_index_links_all_pages() -> None:
 
 
 def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
-    """Whoever waits for the lock would have to read it, and Go's clients would take it for contenders."""
+    """Lock waiters would have to read such a key, and Go clients would mistake it for a contender."""
     examples = [text(str(path.relative_to(ROOT))) for path in DOCUMENTS]
     examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").glob("*.py")]
     for example in examples:

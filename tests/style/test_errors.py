@@ -9,12 +9,12 @@ from tests.style.sources import Source, library, report, sample
 
 KINDS = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, CoordError)}
 MAKERS = {"loss_type": LeaseLost, "wire_status.error": RequestError}
-"""Other calls that make an error of these arguments."""
+"""Other functions that build an error from the same arguments."""
 OWN = {"write", "sent"}  # arguments of `coord._wire.status.error` itself
 
 
 def undeclared(source: Source) -> Iterator[str]:
-    """Attributes that are given to an error and not declared by its class."""
+    """Find attributes that are passed to an error but not declared by its class."""
     for node in ast.walk(source.tree):
         if not isinstance(node, ast.Call):
             continue

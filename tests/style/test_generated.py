@@ -1,4 +1,4 @@
-"""What is generated is up to date: messages, and the blocking classes."""
+"""The generated protobuf messages and blocking classes are up to date."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ from tests.style.sources import ROOT
 
 
 def compiler() -> str | None:
-    """An interpreter that has the compiler: named by PROTOC_PYTHON, or made by the script before, or this one."""
+    """Return an interpreter with the compiler: PROTOC_PYTHON, one created earlier by the script, or this one."""
     candidates = [os.environ.get("PROTOC_PYTHON", ""), str(ROOT / ".venv-protos" / "bin" / "python"), sys.executable]
     for candidate in candidates:
         probe = "import grpc_tools, importlib.metadata as m; print(m.version('grpcio-tools'))"
@@ -37,7 +37,7 @@ def test_generated_messages_are_up_to_date(tmp_path):
 
 
 def test_messages_belong_to_packages_of_our_own():
-    """Two clients of etcd in one process must not register the same names with protobuf."""
+    """Two etcd clients in one process must not register the same protobuf names."""
     for path in ROOT.glob("coord/**/*.proto"):
         assert "\npackage coord." in path.read_text(), path
 

@@ -34,7 +34,7 @@ HEAVY = (
 
 
 def loaded_by(statement: str) -> set[str]:
-    """Names of all modules in a new interpreter after the statement."""
+    """Return the modules that a fresh interpreter has loaded after the statement."""
     program = f"import sys\n{statement}\nprint('\\n'.join(sys.modules))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=ROOT, check=False)
     assert done.returncode == 0, done.stderr
@@ -77,7 +77,7 @@ def test_the_command_starts_without_the_server():
 
 
 def test_import_says_nothing():
-    """No warning of any kind, on any supported runtime of protobuf and grpc."""
+    """There are no warnings on any supported protobuf or grpc runtime."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", "import coord, coord.server.__main__, coord._wire.rpc_pb2"],
         capture_output=True,
@@ -89,7 +89,7 @@ def test_import_says_nothing():
 
 
 def test_no_dead_test_helper():
-    """Modules of tests that hold no tests are imported by some that do."""
+    """Every helper module in tests is imported by some test module."""
     wanted = {name for source in python_files() for _, name in imported(source)}
     wanted |= {name.rpartition(".")[0] for name in wanted}
     report(

@@ -1,6 +1,6 @@
 """Blocking and asyncio classes have the same names and signatures.
 
-Most blocking classes are generated. These are the twins that are written by hand, because they must differ inside.
+Most blocking classes are generated. These pairs are written by hand because their internals differ.
 """
 
 import importlib
@@ -48,7 +48,7 @@ def surface(kind: type) -> dict[str, Any]:
 
 
 def type_of(annotation: Any) -> str:
-    """The type as written, without what differs: names of asyncio classes, and functions that are awaited."""
+    """Return the annotation, ignoring asyncio class names and awaitables."""
     written = annotation if isinstance(annotation, str) else str(annotation)
     return "a function" if "Callable[" in written else written.replace("Async", "")
 

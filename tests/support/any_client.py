@@ -18,7 +18,7 @@ KINDS = ("blocking", "asyncio")
 
 
 class AnyClient:
-    """One kind of client; `client` is typed as the blocking one, whose names both have."""
+    """A blocking or asyncio client. `client` is typed as the blocking one, since both have the same names."""
 
     def __init__(self, kind: str, endpoints: Any, **options: Any) -> None:
         self.kind = kind
@@ -27,13 +27,13 @@ class AnyClient:
         self.client: Any = self.make(endpoints, **options)
 
     def make(self, endpoints: Any, **options: Any) -> Any:
-        """Another client of the same kind, closed with this one."""
+        """Create another client of the same kind, which is closed with this one."""
         made: Any = (AsyncClient if self._runner else Client)(endpoints, **options)
         self.clients.append(made)
         return made
 
     def do(self, result: Any) -> Any:
-        """What a call returns, whichever client it was created with."""
+        """Return the result of a call on either kind of client."""
         if self._runner is None:
             return result
         if inspect.isasyncgen(result) or isinstance(result, AsyncIterator):
@@ -59,7 +59,7 @@ async def _collected(result: AsyncIterator[Any]) -> list[Any]:
 
 @contextmanager
 def any_client(kind: str, endpoints: Any, **options: Any) -> Iterator[AnyClient]:
-    """A client of this kind for the length of a with block."""
+    """Open a client of this kind for the duration of a `with` block."""
     made = AnyClient(kind, endpoints, **options)
     try:
         yield made

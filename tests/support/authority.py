@@ -1,4 +1,4 @@
-"""A certificate authority of a test's own, made with the openssl command."""
+"""A throwaway certificate authority, created with the openssl command."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Authority:
     """Issues certificates into a directory.
 
     Attributes:
-        ca: its own certificate.
+        ca: The CA certificate.
     """
 
     def __init__(self, home: Path) -> None:
-        """Make it; the test is skipped where there is no openssl."""
+        """Create the authority, or skip the test if openssl is missing."""
         if shutil.which("openssl") is None:
             pytest.skip("openssl is missing")
         home.mkdir(exist_ok=True)
@@ -33,7 +33,7 @@ class Authority:
         _openssl("req", "-x509", *_NEW, "-days", "2", "-subj", f"/CN={home.name}", "-keyout", ca_key, "-out", self.ca)
 
     def issue(self, name: str, extension: str = HERE, subject: str = "CN") -> tuple[Path, Path]:
-        """Certificate with this name in its subject, and its key; files of that name are written over."""
+        """Issue a certificate and key for this subject name, overwriting any existing files."""
         cert, key, request, extra = (self.home / f"{name}.{kind}" for kind in ("pem", "key", "csr", "ext"))
         extra.write_text(extension)
         _openssl("req", *_NEW, "-subj", f"/{subject}={name}", "-keyout", key, "-out", request)
@@ -55,7 +55,7 @@ class Authority:
         return path
 
     def tls(self, name: str = "client") -> Tls:
-        """What a client shows and believes."""
+        """Return a client's certificate and trusted CA."""
         cert, key = self.issue(name, "extendedKeyUsage=clientAuth,serverAuth")
         return Tls(ca=self.ca, cert=cert, key=key)
 

@@ -1,4 +1,4 @@
-"""Benches of the two real backends, for scenarios that are written once: ``bench.run(scenario(bench))``."""
+"""Test benches for the two real backends, so that scenarios are written once: ``bench.run(scenario(bench))``."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from coord._core.coroutines import run_blocking
 
 KINDS = ("blocking", "asyncio")
 PATIENCE = 7.0
-"""Less than `coord._client.backend` sleeps at the most, so that a wake-up that was missed is not overlooked."""
+"""Shorter than the longest sleep in `coord._client.backend`, so that a missed wakeup is detected."""
 
 
 class ThreadJob:
-    """A program in a thread of its own."""
+    """A coroutine running in its own thread."""
 
     def __init__(self, program: Coroutine[Any, Any, Any]) -> None:
         self._outcome: list[Any] = []
@@ -47,7 +47,7 @@ class ThreadJob:
 
 
 class TaskJob:
-    """A program in a task of its own."""
+    """A coroutine running in its own task."""
 
     def __init__(self, program: Coroutine[Any, Any, Any]) -> None:
         self.task = asyncio.create_task(program)
@@ -90,7 +90,7 @@ class BlockingBench:
         self.connections[1].unary(call, deadline=now() + PATIENCE)
 
     async def away(self, work: Any) -> None:
-        """Run blocking work (a server's restart) without holding up the client."""
+        """Run blocking work, such as a server restart, without stalling the client."""
         work()
 
 
@@ -132,7 +132,7 @@ class AsyncBench:
         await self.connections[1].unary(call, deadline=now() + PATIENCE)
 
     async def away(self, work: Any) -> None:
-        """Run blocking work (a server's restart) without holding up the client."""
+        """Run blocking work, such as a server restart, without stalling the client."""
         await asyncio.to_thread(work)
 
 
@@ -146,13 +146,13 @@ def make_bench(kind: str, *targets: str, namespace: bytes = b"") -> Bench:
     return AsyncBench(*targets, namespace=namespace)
 
 
-# grpc calls its threads so; one of them consumes the requests of a stream and ends only when they do.
+# grpc's thread names. One of these threads consumes a stream's requests and exits only when they end.
 _OURS = ("coord-", "(_run)")
 
 
 @contextlib.contextmanager
 def no_threads_left() -> Iterator[None]:
-    """Fail if a thread of coord's, or one that waits for coord, outlives the block."""
+    """Fail if a coord thread, or a thread waiting on coord, outlives the block."""
     before = set(threading.enumerate())
     yield
     left = [each for each in threading.enumerate() if each not in before and any(part in each.name for part in _OURS)]

@@ -1,12 +1,12 @@
-"""What every backend must do, as scenarios that run over any of them: blocking, asyncio, simulated.
+"""The backend contract, as scenarios that run on the blocking, asyncio and simulated backends.
 
-A test module makes a bench for its backend (see `Bench`) and runs each scenario with it::
+A test module creates a bench for its backend (see `Bench`) and runs each scenario with it::
 
     @pytest.mark.parametrize("name", SCENARIOS)
     def test_contract(name, bench):
         bench.run(SCENARIOS[name](bench))
 
-Scenarios await nothing but backends, jobs and the bench, so they run without a loop over backends that never suspend.
+Scenarios await only backends, jobs and the bench, so they need no event loop on backends that never suspend.
 """
 
 from __future__ import annotations
@@ -14,6 +14,6 @@ from __future__ import annotations
 from tests.support import backend_scenarios_ownership as backend_scenarios_ownership
 from tests.support.backend_scenarios import SCENARIOS, Bench, Job, Scenario
 
-assert backend_scenarios_ownership.SCENARIOS is SCENARIOS  # its scenarios are entered by importing it
+assert backend_scenarios_ownership.SCENARIOS is SCENARIOS  # importing it registers its scenarios
 
 __all__ = ["SCENARIOS", "Bench", "Job", "Scenario"]

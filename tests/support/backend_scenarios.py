@@ -1,4 +1,4 @@
-"""The backend contract, first half: reading, writing, watching, time; and what scenarios are made of."""
+"""The backend contract, part one: reads, writes, watches and time, plus the scenario helpers."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, LeaseL
 from coord.ops import Get, Txn, delete, put
 
 PATIENCE = 8.0
-"""Seconds (of the backend's clock) after which something that must happen has not."""
+"""Seconds on the backend's clock to wait for an expected event."""
 
 
 class Job(Protocol):
-    """A program that runs beside the scenario."""
+    """A coroutine that runs alongside the scenario."""
 
     async def result(self) -> Any:
-        """Wait for its end; what it raised is raised here."""
+        """Wait for the job to finish and re-raise its exception, if any."""
         ...
 
 
 class Bench(Protocol):
-    """A backend under test, a second client's backend on the same store, and what a program cannot do by itself."""
+    """A backend under test, a second client's backend on the same store, and test controls."""
 
     backend: Backend
     other: Backend
 
     def spawn(self, program: Coroutine[Any, Any, Any]) -> Job:
-        """Run a program beside the scenario."""
+        """Run a coroutine alongside the scenario."""
         ...
 
     async def lose(self, session: Session) -> None:
-        """Have `backend`'s keeper find that this session is lost."""
+        """Make `backend`'s keeper detect that this session is lost."""
         ...
 
     async def close(self) -> None:
@@ -50,7 +50,7 @@ SCENARIOS: dict[str, Scenario] = {}
 
 
 def scenario(function: Scenario) -> Scenario:
-    """Enter a scenario; its name is its sentence."""
+    """Register a scenario. Its name describes what it checks."""
     SCENARIOS[function.__name__] = function
     return function
 
@@ -63,7 +63,7 @@ def soon(backend: Backend) -> float:
 
 
 async def write(backend: Backend, key: bytes, value: bytes = b"v") -> int:
-    """Put a key; returns the revision."""
+    """Put a key and return the revision."""
     done = await backend.txn(Txn(then=(put(key, value),)), deadline=soon(backend))
     return done.header.revision
 
@@ -74,7 +74,7 @@ async def read(backend: Backend, key: bytes) -> bytes | None:
 
 
 async def eventually(bench: Bench, condition: Callable[[], Awaitable[bool]], what: str) -> None:
-    """Look, through the other client, until it is so."""
+    """Poll through the other client until the condition holds."""
     deadline = soon(bench.other)
     while not await condition():
         assert bench.other.now() < deadline, f"{what}: not in {PATIENCE} s"
@@ -82,7 +82,7 @@ async def eventually(bench: Bench, condition: Callable[[], Awaitable[bool]], wha
 
 
 async def raised(program: Awaitable[Any]) -> CoordError:
-    """The error that a program ends with."""
+    """Return the error that a coroutine raises."""
     try:
         result = await program
     except CoordError as error:
@@ -166,7 +166,7 @@ async def several_targets_share_a_handle(bench: Bench) -> None:
     watching = backend.watch([WatchTarget(b"w/a"), WatchTarget(b"w/b")], from_revision=begin)
     wanted = [(await write(bench.other, key), key) for key in (b"w/a", b"w/b", b"w/a", b"w/c", b"w/b")]
     got = [await next_of(backend, watching) for _ in range(4)]
-    # Of each target in order; targets may overtake each other.
+    # Events are ordered per target, but not across targets.
     for target in (b"w/a", b"w/b"):
         of_target = [batch.revision for batch in got if keys_of(batch) == [target]]
         assert of_target == [revision for revision, key in wanted if key == target]

@@ -1,4 +1,4 @@
-"""The backend contract, second half: sessions, tickets, declared keys, closing."""
+"""The backend contract, part two: sessions, tickets, declared keys and closing."""
 
 from __future__ import annotations
 

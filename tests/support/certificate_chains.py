@@ -1,4 +1,4 @@
-"""Certificate chains, good and bad, and the verdicts of coord and etcd on them. docs/certificates.md has the table."""
+"""Valid and invalid certificate chains, and whether coord and etcd accept them. See docs/certificates.md."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Row(NamedTuple):
     cert: Cert
     coord: str
     etcd: str
-    reason: str = ""  # in coord's log when it refuses a client
+    reason: str = ""  # logged by coord when it rejects a client
 
 
 class Chains:

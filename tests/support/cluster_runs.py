@@ -1,12 +1,11 @@
-"""The recipes' tests on a cluster whose members are killed and restarted in the meantime (--servers=cluster).
+"""Runs the recipe tests on a cluster whose members are killed and restarted (--servers=cluster).
 
-Which tests: those of the modules of tests/conformance that `import coord`, as users do. The others import parts of it,
-or write messages by themselves: they are about the wire, and about one server.
+This covers the modules in tests/conformance that `import coord`, as users do. The others import internals or build
+messages by hand, and test the wire protocol against a single server.
 
-**A write without a response.** Whoever writes while the member that it is connected to is killed is told
-`OutcomeUnknown`, as promised. Recipes find out by themselves what became of theirs; but a test's own plain write (or
-the one it makes under a lock it holds, or a transaction of its own that others' writes hide: docs/recipes/stm.md) ends
-the test, which is then played again, with new keys. Nothing else is.
+**Writes without a response.** A client that writes while its member is killed gets `OutcomeUnknown`, as documented.
+Recipes resolve the outcome of their own writes. A test's plain write (or one under a lock, or a transaction hidden by
+other writes; see docs/recipes/stm.md) aborts the test, which is then rerun with new keys. No other failure is rerun.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from tests.support.servers import CLUSTER, ROOT
 REPLAYS: Final = 5
 
 MIN_TESTS_WITH_FAULTS: Final = 30
-"""Tests that may be played between two kills: most take a fraction of a second."""
+"""Number of tests that may run between two kills. Most take a fraction of a second."""
 
 _COUNTED: Final = {*FAULTS, "with_faults", "replays"}
 
@@ -38,7 +37,7 @@ _OWN_WRITES: Final = (("recipes/_base/fencing.py", "_commit"), ("recipes/stm.py"
 
 
 def kind_of(item: pytest.Item) -> str:
-    """The kind of server that a test is for, empty if it is for none."""
+    """Return the kind of server that a test uses, or an empty string."""
     callspec = getattr(item, "callspec", None)
     return str(callspec.params.get("server_kind", "")) if callspec else ""
 
@@ -50,7 +49,7 @@ def is_about_recipes(path: Path) -> bool:
 
 
 def is_own_write(error: BaseException) -> bool:
-    """Whether the test's own write, and no recipe's, ended without a response."""
+    """Whether a write by the test itself, rather than by a recipe, got no response."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_own_write(each) for each in error.exceptions)
     frames = [(frame.filename, frame.name) for frame in traceback.extract_tb(error.__traceback__)]
@@ -60,14 +59,14 @@ def is_own_write(error: BaseException) -> bool:
 
 
 class FaultInjector:
-    """The plugin: chooses the tests, plays them again where a write had no response, and counts."""
+    """A plugin that selects the tests, reruns them after unacknowledged writes, and collects statistics."""
 
     def __init__(self) -> None:
         self._raised: BaseException | None = None
         self._reported: Counter[str] = Counter()
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        others = str(config.getoption("--servers")) != CLUSTER  # then what is for no server is asked for, too
+        others = str(config.getoption("--servers")) != CLUSTER  # tests that need no server are then selected too
         out = [
             item
             for item in items
@@ -92,14 +91,14 @@ class FaultInjector:
         return True
 
     def _play(self, item: Any, nextitem: pytest.Item | None, *, last: bool) -> bool:
-        """Run the test once; True if it must be played again, and nothing is reported then."""
+        """Run the test once. If it must be rerun, report nothing and return True."""
         self._raised = None
         item._initrequest()
         reports = [call_and_report(item, "setup", log=False)]
         if reports[0].passed:
             reports.append(call_and_report(item, "call", log=False))
         again = not last and self._raised is not None and is_own_write(self._raised)
-        # Nobody but the module needs anything of it: what belongs to the test alone is taken down.
+        # Tear down the test's own fixtures, but keep the module's.
         reports.append(call_and_report(item, "teardown", log=False, nextitem=item.parent if again else nextitem))
         item._request, item.funcargs = False, None
         for report in [] if again else reports:
@@ -127,7 +126,7 @@ class FaultInjector:
                 self._reported = FaultyCluster.injected.copy()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """The faults that were injected, and what passed in the meantime."""
+        """Report the injected faults and the tests that passed."""
         counted = counts(terminalreporter.stats)
         if counted["passed"] or counted["failed"]:
             injected = ", ".join(f"{what} {counted[what]}" for what in FAULTS)
@@ -141,7 +140,7 @@ class FaultInjector:
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        """A cluster that has no fault proves nothing."""
+        """A run without faults proves nothing."""
         reporter: Any = session.config.pluginmanager.get_plugin("terminalreporter")
         if reporter is None or hasattr(session.config, "workerinput") or session.exitstatus:
             return
@@ -150,7 +149,7 @@ class FaultInjector:
 
 
 def counts(stats: dict[str, list[Any]]) -> Counter[str]:
-    """Out of pytest's reports: outcomes, faults and replays of tests on a cluster."""
+    """Outcomes, faults and reruns of cluster tests, collected from pytest's reports."""
     counted: Counter[str] = Counter()
     for outcome in ("passed", "failed"):
         for report in stats.get(outcome, []):
@@ -166,5 +165,5 @@ def kills(counted: Counter[str]) -> int:
 
 
 def lacks_faults(counted: Counter[str]) -> bool:
-    """Whether so many tests were played in trouble without a kill that something must be wrong with the killing."""
+    """Whether so many tests ran without a kill that fault injection must be broken."""
     return counted["with_faults"] >= MIN_TESTS_WITH_FAULTS and not kills(counted)

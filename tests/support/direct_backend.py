@@ -1,6 +1,6 @@
-"""A backend without network, threads or loop: every request is done immediately, and waiting moves the clock.
+"""A backend without a network, threads or a loop. Requests complete immediately, and waiting advances the clock.
 
-So programs run on it to their end, blocking and under asyncio alike, and a test says what happens while one waits.
+Blocking and asyncio coroutines both run to completion on it, and the test controls what happens during a wait.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ T = TypeVar("T")
 
 
 class Stuck(AssertionError):
-    """A program would wait forever."""
+    """A coroutine would wait forever."""
 
 
 class DirectHub(SimHub):
-    """Watches whose events arrive as soon as a caller looks."""
+    """Watches whose events arrive as soon as they are polled."""
 
     def __init__(self, server: SimServer) -> None:
         super().__init__(server, lambda watcher: None)
@@ -48,7 +48,7 @@ class DirectHub(SimHub):
 
 
 class Place:
-    """A server, a clock, and the clients made here."""
+    """A server, a clock and their clients."""
 
     def __init__(self) -> None:
         self.clock = ManualClock()
@@ -62,13 +62,13 @@ class Place:
 
 
 class DirectBackend(BackendBase):
-    """One client's backend, which is its own client for the recipes' APIs.
+    """One client's backend, which also acts as the client for the recipe APIs.
 
     Attributes:
-        requests: everything asked of the server by calls, in order.
-        failures: errors that the next requests end with, instead of being done.
-        timeout: seconds that a call may take, as a client says it.
-        while_waiting: called whenever a program waits, before the clock moves.
+        requests: All requests that calls sent to the server, in order.
+        failures: Errors that the next requests raise instead of being executed.
+        timeout: The client's call timeout, in seconds.
+        while_waiting: Called whenever a coroutine waits, before the clock advances.
     """
 
     def __init__(self, place: Place, number: int) -> None:
@@ -106,7 +106,7 @@ class DirectBackend(BackendBase):
         return self.place.clock.now()
 
     def keep(self) -> None:
-        """One turn of the keeper, everything answered immediately."""
+        """Run one turn of the keeper, responding to its requests immediately."""
         for _ in range(10):
             requests = self._own_keeper.poll(self.now())
             if not requests:
@@ -139,7 +139,7 @@ class DirectBackend(BackendBase):
         raise AssertionError(request)
 
     def lose(self) -> None:
-        """Have every session of this client found lost."""
+        """Mark every session of this client as lost."""
         for session in self.sessions():
             self._own_keeper.lose(session, "unreachable")
         self.keep()
@@ -220,11 +220,11 @@ class DirectBackend(BackendBase):
 
 
 def _do_nothing() -> None:
-    """Whom the keeper wakes: every wait drives it anyway."""
+    """A no-op waker for the keeper, since every wait drives it anyway."""
 
 
 def registration_of(client: Any, instance: Instance, ttl: float = 10, check: Check | None = None, **more: Any) -> Any:
-    """A registration of an instance that was made before; `kind` is its class."""
+    """Register an existing instance. `kind` is the registration class."""
     kind = more.pop("kind", Registration)
     if check is not None:
         more |= {"check": check.call, "check_every": check.every, "check_timeout": check.timeout}

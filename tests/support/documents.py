@@ -15,7 +15,7 @@ DOCUMENTS = {
     if (programs := re.findall(r"^```python\n(.*?)^```", path.read_text(encoding="utf-8"), re.S | re.M))
 }
 
-# Each program runs in a process of its own, forked from one that has imported coord: that takes most of the time.
+# Each program runs in its own process, forked from one that has already imported coord, which is the slow part.
 RUNNER = """
 import os, sys
 import coord.aio, coord.server.run.embedded
@@ -38,7 +38,7 @@ def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
     for number, program in enumerate(DOCUMENTS[path]):
         names.append(f"program{number}.py")
         (folder / names[-1]).write_text(program, encoding="utf-8")
-    # Where a program names no server it gets one of its own.
+    # A program that specifies no server gets a private one.
     environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
     done = subprocess.run(
         [*python, "-c", RUNNER, *names],

@@ -1,4 +1,4 @@
-"""etcd's own command line tool, as tests drive it."""
+"""A wrapper for running etcdctl in tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def etcdctl() -> str:
 
 
 class Running:
-    """An etcdctl that goes on; its output line by line."""
+    """A long-running etcdctl, whose output is read line by line."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -68,8 +68,8 @@ class Etcdctl:
     """One etcdctl.
 
     Attributes:
-        path: where it is.
-        endpoint: whom it asks, several with commas between.
+        path: Path of the binary.
+        endpoint: Comma-separated endpoints.
     """
 
     def __init__(self, path: str, endpoint: str) -> None:
@@ -78,13 +78,13 @@ class Etcdctl:
         self._running: list[Running] = []
 
     def run(self, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run to the end, whatever it is."""
+        """Run a command to completion, regardless of its exit code."""
         return subprocess.run(
             self._argv(words), input=stdin, capture_output=True, text=True, timeout=90, env=self._env(), check=False
         )
 
     def __call__(self, *words: str, stdin: str = "", code: int = 0) -> str:
-        """Run to the end; returns stdout, or stderr where a failure is expected."""
+        """Run a command and return stdout, or stderr if a failure is expected."""
         ended = self.run(*words, stdin=stdin)
         assert ended.returncode == code, (words, ended.stdout, ended.stderr)
         return ended.stderr if code else ended.stdout

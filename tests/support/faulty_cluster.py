@@ -1,4 +1,4 @@
-"""A bundled cluster behind the handle of one server, whose members are killed and restarted while tests use it."""
+"""A bundled cluster with the interface of a single server, whose members are killed and restarted during tests."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from tests.support.servers import CLUSTER, LastingThread, ServerProcess, leader_
 SIZE: Final = 3
 QUICK: Final = ("--heartbeat-interval=50", "--election-timeout=500")
 BREATHS: Final = (1.0, 1.0, 5.0)
-"""Seconds for which the group is left alone at most once it is whole again, one after the other; the longest in full.
+"""Maximum seconds between recovery and the next fault, used in rotation. The longest pause is never shortened.
 
-A new leader gives leases their whole time again, so where leaders came and went all the time no lease would ever end.
+A new leader resets leases to their full TTL, so no lease would expire if leaders changed constantly.
 """
 
 FAULTS: Final = {"leader killed": 3, "follower killed": 1, "leader stopped": 1, "leader frozen": 2}
-"""What happens to a member, and how often beside the others. A stopped leader hands over, a killed one does not, and a
-frozen one (SIGSTOP) comes back believing that it still leads."""
+"""The faults and their relative frequencies. A stopped leader hands over, a killed one does not, and a frozen one
+(SIGSTOP) resumes believing that it is still the leader."""
 
 FROZEN: Final = (0.5, 2.0)
-"""Seconds: from one election time-out to several."""
+"""In seconds, from one election timeout to several."""
 
 _WHOLE_SECONDS: Final = 60.0
 
 
 class FaultyCluster(ServerProcess):
-    """A cluster that tests take for one server: its endpoint names all members.
+    """A cluster that tests treat as one server. Its endpoint lists all members.
 
-    What is done to the server is done to all members together, except `restart` and `crash`, which the leader alone
-    suffers, as it would in a cluster that is well kept.
+    Operations apply to all members, except `restart` and `crash`, which affect only the leader, as in a well-run
+    cluster.
 
     Attributes:
-        members: the processes.
-        injected: how often each fault happened, to all clusters of this process.
+        members: The server processes.
+        injected: The count of each fault, across all clusters in this process.
     """
 
     injected: ClassVar[Counter[str]] = Counter()
 
     def __init__(self, *, flags: Sequence[str] = ()) -> None:
-        # Nothing of the base is set up but what its other methods read: there is no process here.
+        # There is no process here, so set up only the attributes that the base class's other methods read.
         self.kind = CLUSTER
         self.home = Path(tempfile.mkdtemp(prefix="coord-cluster-"))
         self.members = [ServerProcess("bundled") for _ in range(SIZE)]
@@ -118,7 +118,7 @@ class FaultyCluster(ServerProcess):
     # --- its fault
 
     def inject(self, what: str) -> None:
-        """One fault; returns when the group is whole again: every member answers a linearizable read."""
+        """Inject one fault, and wait until every member serves a linearizable read again."""
         with self._one_at_a_time:
             leader = leader_of(self.members)
             who = leader if what.startswith("leader") else random.choice([m for m in self.members if m is not leader])
@@ -133,17 +133,17 @@ class FaultyCluster(ServerProcess):
             self.wait_ready()
 
     def start_faults(self) -> None:
-        """From now on it gets one fault after the other."""
+        """Start injecting faults continuously."""
         self._on.set()
         if self._injector is None:
             self._injector = LastingThread(target=self._inject_faults, name="fault", daemon=True)
             self._injector.start()
 
     def peace(self) -> None:
-        """No more of that; what has begun goes on until the group is whole.
+        """Stop injecting faults, and wait for the cluster to recover from the current one.
 
         Raises:
-            ServerFailed: a member did not come back.
+            ServerFailed: If a member did not recover.
         """
         self._on.clear()
         if self._failure is not None:
@@ -162,10 +162,10 @@ class FaultyCluster(ServerProcess):
             self._failure = error
 
     def agree(self) -> None:
-        """After all this, every member must hold the same.
+        """Check that all members hold the same data.
 
         Raises:
-            ServerFailed: a member did not come back.
+            ServerFailed: If a member did not recover.
         """
         self.peace()
         with self._one_at_a_time:

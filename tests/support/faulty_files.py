@@ -1,4 +1,4 @@
-"""Implementations of `Files` for tests: `FaultyFiles` lets calls fail, `LossyFiles` loses unsynced data."""
+"""Implementations of `Files` for tests: `FaultyFiles` makes calls fail, and `LossyFiles` loses unsynced data."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FDATASYNC, PREALLOCATE, WRITE, DATABASE = "fdatasync", "preallocate", "write", "
 
 
 class Fault:
-    """Lets one call fail, or all calls from a certain one on."""
+    """Fails one call, or all calls from a given one onward."""
 
     def __init__(self, call: str, number: int, error: int, persistent: bool = False) -> None:
         """The `number`-th `call` (from 1) raises `error`. If `persistent` is true, all later ones do too."""
@@ -41,7 +41,7 @@ class Fault:
         return cls(call, int(number.rstrip("+")), getattr(errno, name), number.endswith("+"))
 
     def disable(self) -> None:
-        """Let no further call fail."""
+        """Stop failing calls."""
         self._number, self._persistent = 0, False
 
     def check(self, call: str) -> None:

@@ -33,14 +33,14 @@ NO_DEBUG_INFO = ("-gcflags=all=-dwarf=false", "-ldflags=-w")  # builds faster; s
 
 
 class GoMissing(Exception):
-    """The program cannot be built here; the text says why."""
+    """The program cannot be built here. The message explains why."""
 
 
 def program(name: str, release: str = NEWEST) -> Path:
     """Path of a program of `PACKAGES`, built if necessary.
 
     Raises:
-        GoMissing: there is no Go, it is too old, or the modules cannot be downloaded.
+        GoMissing: If Go is missing or too old, or the modules cannot be downloaded.
     """
     path, problem = _built(name, release)
     if problem:
@@ -61,7 +61,7 @@ def _built(name: str, release: str) -> tuple[Path, str]:
         go = shutil.which("go")
         if go is None:
             return path, f"{name} {release} needs Go, which is not installed"
-        part = path.with_suffix(".part")  # a build that is interrupted leaves nothing that looks like a program
+        part = path.with_suffix(".part")  # an interrupted build must not leave a partial binary
         command = ("test", "-c", "-tags=e2e", "-vet=off") if name.endswith(".test") else ("build",)
         ended = subprocess.run(
             [go, *command, *NO_DEBUG_INFO, "-o", part, PACKAGES[name]],
@@ -79,7 +79,7 @@ def _built(name: str, release: str) -> tuple[Path, str]:
 
 
 def main() -> None:
-    """Build what tests need of the releases that are named."""
+    """Build the binaries that tests need for the given releases."""
     for release in sys.argv[1:]:
         try:
             for name in ("etcd", "etcdctl", "etcdutl", "gopeer") if release == NEWEST else ("etcd",):

@@ -1,4 +1,4 @@
-"""Calls with a protobuf request, for what the client has no method for."""
+"""Raw protobuf calls, for RPCs that the client does not expose."""
 
 from typing import Any
 

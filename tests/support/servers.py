@@ -1,4 +1,4 @@
-"""Servers for tests: the bundled one and releases of etcd, behind one handle.
+"""Test servers: the bundled server and etcd releases, behind one interface.
 
     with running("etcd37") as server:
         server.endpoint            # "http://127.0.0.1:23456"
@@ -37,8 +37,8 @@ from coord.errors import CoordError
 from tests.support import golang
 
 KINDS = ("bundled", "etcd37", "etcd36", "etcd35", "etcd34")
-ETCD = "etcd"  # the newest release that is here: 3.7, or without Go Debian's 3.4
-CLUSTER = "cluster"  # of bundled ones, only where it is asked for: see tests/support/faulty_cluster.py
+ETCD = "etcd"  # the latest available release: 3.7, or Debian's 3.4 without Go
+CLUSTER = "cluster"  # bundled members, only on request; see tests/support/faulty_cluster.py
 ROOT = Path(__file__).resolve().parents[2]
 
 # Below the kernel's default ephemeral range (32768-60999): no outgoing connection can take a port between its choice
@@ -49,18 +49,18 @@ _STOP_SECONDS = 20.0
 
 
 class ServerMissing(Exception):
-    """This kind of server is not installed here; the text says what to install."""
+    """This kind of server is not installed. The message says what to install."""
 
 
 class ServerFailed(Exception):
-    """The server did not start, or ended when it should not; the text ends with its log."""
+    """The server failed to start or exited unexpectedly. The message ends with its log."""
 
 
 def command(kind: str) -> list[str]:
     """Argument vector that starts a server of this kind, without flags.
 
     Raises:
-        ServerMissing: it is not installed.
+        ServerMissing: If the server is not installed.
     """
     if kind == "bundled":
         return [sys.executable, "-m", "coord.server"]
@@ -74,7 +74,7 @@ def command(kind: str) -> list[str]:
 
 @functools.cache
 def newest_etcd() -> str:
-    """The kind that `ETCD` stands for here."""
+    """Return the kind that `ETCD` resolves to on this machine."""
     try:
         command("etcd37")
     except ServerMissing as missing:
@@ -85,7 +85,7 @@ def newest_etcd() -> str:
 
 @functools.cache
 def _etcd34() -> str:
-    # Not only the first on PATH: a newer release may be before Debian's.
+    # Search all of PATH, since a newer release may precede Debian's.
     for path in [os.environ.get("COORD_ETCD34", ""), *(f"{folder}/etcd" for folder in os.get_exec_path())]:
         if os.access(path, os.X_OK):
             shown = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
@@ -111,7 +111,7 @@ class Port:
         raise ServerFailed("no free port")
 
     def close(self) -> None:
-        """Give the port back."""
+        """Release the port."""
         lock, self._lock = self._lock, None
         if lock is not None:
             files.unlock(lock)
@@ -140,18 +140,18 @@ class ServerProcess:
         client_url: str | None = None,
         probe: bool = True,
     ) -> None:
-        """Prepare; `start` starts.
+        """Prepare the server without starting it.
 
         Args:
-            kind: one of `KINDS`, or `ETCD`.
-            flags: etcd flags added to the usual ones.
-            env: environment added to this process's.
-            data_dir: kept by `close` when given.
-            client_url: instead of a TCP port, e.g. ``unix:///tmp/x/sock`` (bundled only).
-            probe: wait for a linearizable read; without it `start` only spawns (TLS, auth, clusters).
+            kind: One of `KINDS`, or `ETCD`.
+            flags: Additional etcd flags.
+            env: Additional environment variables.
+            data_dir: If given, `close` does not remove it.
+            client_url: Replaces the TCP port, e.g. ``unix:///tmp/x/sock`` (bundled only).
+            probe: Whether `start` waits for a linearizable read. Disable it for TLS, auth and clusters.
 
         Raises:
-            ServerMissing: this kind is not installed.
+            ServerMissing: If the server is not installed.
         """
         self.kind = newest_etcd() if kind == ETCD else kind
         self.argv = command(self.kind)
@@ -179,14 +179,14 @@ class ServerProcess:
 
     @property
     def running(self) -> bool:
-        """True while the process lives (paused counts as living)."""
+        """Whether the process is alive, even if paused."""
         return self.process is not None and self.process.poll() is None
 
     def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> ServerProcess:
-        """Start (again), with other extra flags if given, and wait until it responds.
+        """Start or restart the server, optionally with different flags, and wait until it responds.
 
         Raises:
-            ServerFailed: it ended or did not respond in time.
+            ServerFailed: If the server exited or did not respond in time.
         """
         assert not self.running
         if flags is not None:
@@ -207,13 +207,13 @@ class ServerProcess:
             f"--data-dir={self.data_dir}",
             f"--listen-client-urls={self.endpoint}",
             f"--advertise-client-urls={self.endpoint}",
-            # IDs of members and clusters are made from the peer URLs: two servers of a test must not share them.
+            # Member and cluster IDs are derived from the peer URLs, so two servers in a test must not share them.
             f"--listen-peer-urls={self.peer_url}",
             f"--initial-advertise-peer-urls={self.peer_url}",
         ]
         given = {flag.partition("=")[0]: flag.partition("=")[2] for flag in self.flags}
         reported = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
-        if not reported and self.kind != "bundled":  # which alone is not the first of a cluster
+        if not reported and self.kind != "bundled":  # on its own, it does not bootstrap a cluster
             flags.append(f"--initial-cluster={given.get('--name', 'default')}={self.peer_url}")
         # 3.4 writes unstructured text by default
         return flags if self.kind == "bundled" else [*flags, "--logger=zap"]
@@ -222,7 +222,7 @@ class ServerProcess:
         """Wait until a linearizable read succeeds.
 
         Raises:
-            ServerFailed: the process ended, or the time is over.
+            ServerFailed: If the process exited or the wait timed out.
         """
         if not self.probe:
             return
@@ -254,10 +254,10 @@ class ServerProcess:
         os.kill(self.pid, number)
 
     def stop(self) -> int:
-        """SIGTERM, wait for the end, and return the exit status (negative: died by that signal).
+        """Send SIGTERM, wait, and return the exit status, which is negative for a signal.
 
         Raises:
-            ServerFailed: it did not end in time (it is killed then).
+            ServerFailed: If the server did not exit in time. It is then killed.
         """
         return self._end(signal.SIGTERM)
 
@@ -266,7 +266,7 @@ class ServerProcess:
         return self._end(signal.SIGKILL)
 
     def pause(self) -> None:
-        """SIGSTOP: the process keeps its sockets and answers nothing."""
+        """Send SIGSTOP. The process keeps its sockets open but does not respond."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -275,7 +275,7 @@ class ServerProcess:
 
     def restart(self) -> None:
         """Stop, then start on the same data directory and port."""
-        # etcd 3.7 takes six seconds to stop while clients are connected, longer than many leases live.
+        # etcd 3.7 takes six seconds to stop while clients are connected, which exceeds many TTLs.
         self._end(signal.SIGTERM if self.kind == "bundled" else signal.SIGKILL)
         self.start()
 
@@ -285,7 +285,7 @@ class ServerProcess:
         self.start()
 
     def lose_data(self) -> None:
-        """Take the data directory away from the stopped server: it starts as a new one."""
+        """Delete the stopped server's data directory, so that it starts as a new server."""
         self.data_dir.rename(self.home / f"lost-{len(list(self.home.iterdir()))}")
 
     def _end(self, number: int) -> int:
@@ -300,7 +300,7 @@ class ServerProcess:
             raise ServerFailed(f"{self.kind} did not end on signal {number}\n{self.log_tail()}") from error
 
     def log(self) -> str:
-        """Everything the server wrote to stdout and stderr, over all starts."""
+        """Return everything that the server wrote to stdout and stderr, across restarts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def log_tail(self, lines: int = 30) -> str:
@@ -308,7 +308,7 @@ class ServerProcess:
         return "\n".join(self.log().splitlines()[-lines:])
 
     def close(self) -> None:
-        """End the process by force and remove what it left."""
+        """Kill the process and remove its files."""
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             with suppress(subprocess.TimeoutExpired):
@@ -327,7 +327,7 @@ class ServerProcess:
 
 
 class LastingThread(threading.Thread):
-    """A thread that ends no sooner than the servers that it starts are to end."""
+    """A thread that outlives the servers that it starts."""
 
 
 def _die_with_parent() -> list[str]:
@@ -352,11 +352,11 @@ def running(
     client_url: str | None = None,
     probe: bool = True,
 ) -> Iterator[ServerProcess]:
-    """A started server for the length of a with block.
+    """Run a server for the duration of a `with` block.
 
     Raises:
-        ServerMissing: this kind is not installed.
-        ServerFailed: it does not start.
+        ServerMissing: If the server is not installed.
+        ServerFailed: If the server does not start.
     """
     with ServerProcess(kind, flags=flags, env=env, data_dir=data_dir, client_url=client_url, probe=probe) as server:
         yield server.start()
@@ -367,8 +367,8 @@ def running_cluster(kind: str, size: int = 3, *, flags: Sequence[str] = ()) -> I
     """A started cluster of members named m0, m1, ….
 
     Raises:
-        ServerMissing: this kind is not installed.
-        ServerFailed: a member does not start.
+        ServerMissing: If the server is not installed.
+        ServerFailed: If a member does not start.
     """
     members = [ServerProcess(kind) for _ in range(size)]
     try:
@@ -384,10 +384,10 @@ def running_cluster(kind: str, size: int = 3, *, flags: Sequence[str] = ()) -> I
 
 
 def leader_of(members: Sequence[ServerProcess], seconds: float = _READY_SECONDS) -> ServerProcess:
-    """The member that says that it leads, once one does.
+    """Wait until a member reports that it is the leader, and return it.
 
     Raises:
-        ServerFailed: none did in time.
+        ServerFailed: If there is no leader in time.
     """
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:

@@ -2,8 +2,8 @@
 
     python -m tests.support.v2_client --histories 500
 
-Both servers get the same requests. Status, headers and the bytes of the body must be the same, except for Raft's
-index and term, the cluster id, and clock times. Listings that etcd sends in random order are compared after sorting.
+Both servers get the same requests. Status, headers and body must match exactly, except for the Raft index and term, the
+cluster ID and timestamps. Listings that etcd returns in random order are sorted first.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def _sorted(answer: Answer) -> Answer:
 
 
 def same(ours: Answer, theirs: Answer, request: object) -> Answer:
-    """Assert that both servers have given the same answer, and return it."""
+    """Assert that both servers gave the same response, and return it."""
     found, expected = ours.normalised(), theirs.normalised()
     if '"nodes":' in expected.body and "sorted=true" not in str(request):
         found, expected = _sorted(found), _sorted(expected)
@@ -110,12 +110,12 @@ def same(ours: Answer, theirs: Answer, request: object) -> Answer:
 
 
 class Pair:
-    """coord and etcd, which have got the same requests since their start."""
+    """A coord server and an etcd server that have received the same requests since startup."""
 
     def __init__(self, ours: ServerProcess, theirs: ServerProcess) -> None:
         self.servers = ours, theirs
         self.seen: Counter[str] = Counter()
-        # etcd stores its version a moment after its start, which takes an index.
+        # etcd stores its version shortly after startup, which consumes an index.
         until(lambda: "not_decided" not in get(theirs, "/version").body, "etcd knows its version")
 
     def begin(self, *request: Any) -> tuple[Call, Call]:
@@ -130,7 +130,7 @@ class Pair:
 
 
 class History:
-    """Random requests below a directory of their own, while watchers wait."""
+    """Random requests under a private directory, with active watchers."""
 
     NAMES = ("a", "a", "ab", "b", "_h")
     VALUES = ("1", "2", "", 'ü <&> "\\\n+;%[]')

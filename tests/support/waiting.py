@@ -1,4 +1,4 @@
-"""Waiting for what other threads and the server do; never for a fixed time."""
+"""Helpers that wait for other threads and the server without fixed sleeps."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sooner_or_later(
     refusals: tuple[type[Exception], ...] = (CoordError,),
     seconds: float = 30.0,
 ) -> T:
-    """The result of what may be refused while members come and go; the last refusal, if none other comes in time."""
+    """Retry a call that may be rejected during membership changes. Raise the last rejection on timeout."""
     deadline = time.monotonic() + seconds
     while True:
         try:
@@ -43,12 +43,12 @@ def sooner_or_later(
 
 
 def answered(work: Callable[[], T]) -> T:
-    """What a call returns or raises that has less time than a group needs for a new leader, once there is an answer."""
+    """Retry a call whose timeout is shorter than an election until it gets a response, then return or raise that."""
     return sooner_or_later(work, "an answer", refusals=(CallTimeout, Unavailable), seconds=PATIENCE)
 
 
 def in_thread(work: Callable[[], Any]) -> Callable[[], Any]:
-    """Start `work` in a thread; call the result for what it returned."""
+    """Start `work` in a thread, and return a function that waits for its result."""
     outcome: list[Any] = []
     errors: list[BaseException] = []
 

@@ -1,4 +1,4 @@
-"""The public API as users' type checkers see it: good programs pass, mistakes are found where they stand."""
+"""The public API under users' type checkers: valid code passes, and mistakes are reported on the right line."""
 
 import os
 import re
@@ -15,7 +15,7 @@ FOUND = re.compile(r"^(?P<path>[^:]+):(?P<line>\d+): error: .*\[(?P<code>[\w-]+)
 
 
 def checked(paths: list[Path]) -> dict[Path, set[tuple[int, str]]]:
-    """Lines and codes of the errors that mypy finds in each file, in its strict mode."""
+    """Return the lines and codes of the errors that strict mypy finds in each file."""
     done = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", "--no-error-summary", "--hide-error-context", *map(str, paths)],
         capture_output=True,
@@ -57,5 +57,5 @@ def test_rejected(found, name):
     for number, code in found[path]:
         codes.setdefault(number, set()).add(code)
     assert set(codes) == set(wanted)
-    # a checker may say more than one thing about a line; one of them must be what was expected
+    # a checker may report several errors for one line, one of which must be the expected one
     assert [number for number in wanted if not wanted[number] & codes[number]] == []

@@ -1,7 +1,7 @@
 """The protobuf messages can be loaded together with those of other etcd clients.
 
-All packages of a process share one registry of protobuf names. etcd3, aetcd, etcetra and livekit use etcd's own names,
-so importing two of them fails with "duplicate symbol". Our messages are in packages of their own.
+All packages in a process share one protobuf name registry. etcd3, aetcd, etcetra and livekit use etcd's own names, so
+importing two of them fails with "duplicate symbol". Our messages use separate packages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Translation of gRPC statuses to errors, above all whether a write may have taken effect."""
+"""Translation of gRPC statuses to errors, especially whether a write may have taken effect."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coord._wire import status, statuses
 from coord._wire.statuses import Refused, Status
 
 WITHOUT_EFFECT = [
-    # The request was not proposed: a write may be repeated.
+    # The request was not proposed, so a write can be retried.
     statuses.NO_LEADER,
     statuses.NOT_LEADER,
     Status(statuses.UNKNOWN, "raft proposal dropped"),

@@ -1,4 +1,4 @@
-"""Functions that callers give: what blocking recipes refuse, and what ends one that is called again and again."""
+"""User callbacks: which ones blocking recipes reject, and which errors stop a recurring one."""
 
 from __future__ import annotations
 
@@ -58,12 +58,12 @@ NAMED: dict[str, Callable[[Any, str], Callable[..., Any]]] = {
     "leader_only": lambda client, name: client.election(name).leader_only,
     "service": lambda client, name: client.service(name, address="a:1"),
 }
-"""What runs a function under a name."""
+"""Recipes that run a function under a name."""
 
 
 @pytest.mark.parametrize("decorate", NAMED.values(), ids=NAMED)
 def test_names_are_filled_in_from_the_arguments_of_each_call(decorate: Any) -> None:
-    """A job that ran once for the first user never ran for the second, who got the first one's result."""
+    """Regression: a job that had run for the first user never ran for the second, who got the first one's result."""
 
     def used(keys: Any, user: str) -> bool:
         names = " ".join(item.name for item in keys.items)

@@ -1,4 +1,4 @@
-"""How long calls take that say nothing themselves: what their client was told, guards' calls included."""
+"""Calls without an explicit timeout, including those on guards, use the client's timeout."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
         begin(backend, request, deadline)
 
     monkeypatch.setattr(DirectBackend, "_begin", begun)
-    kept = call()  # a guard that nobody keeps is warned of
+    kept = call()  # an unreferenced guard triggers a warning
     del kept
-    # One request of those that are made again takes 5 seconds at most, whoever waits for ever.
+    # Each attempt takes at most 5 seconds, even if the caller waits forever.
     assert asked
     assert all(each == limit or (limit is None and each == 5) for each in asked)
 

@@ -1,4 +1,4 @@
-"""Whatever somebody else stores where a recipe looks: it is told to be none of ours, and ends no program."""
+"""Foreign values under a recipe's keys are reported as such and never crash a task."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ QUEUE = names.QueueKeys("q")
 JOB = part.ProgressKeys("job")
 SLOT = "64/0000000000000001-abc-1-1"
 WRONG = ("null", "[]", "{}", "1e999", "NaN", "-1", "1" + "0" * 400, r'"\ud800"', "true", '{"a":1}')
-"""What may stand in the place of any value."""
+"""Arbitrary replacements for any value."""
 
 
 def item(key: bytes, value: bytes) -> KeyValue:
@@ -89,5 +89,5 @@ def test_what_strangers_store_ends_no_program(what: str) -> None:
     parse, good = PARSERS[what]
     parse(json.dumps(good).encode())
     for value in values(good):
-        with contextlib.suppress(UsageError):  # of a key that nobody else has any business with
+        with contextlib.suppress(UsageError):  # of a key that no other client should touch
             parse(value)

@@ -1,4 +1,4 @@
-"""The guard of a blocking lock: its loss, its writes, its form."""
+"""The guard of a blocking lock: loss, writes and representation."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def test_wrong_arguments_are_reported_immediately(wrong: dict[str, Any]) -> None
 
 
 def test_blocks_of_two_threads_leave_their_own() -> None:
-    """One object, entered by a thread that lost it and by one that has it since."""
+    """One lock object is entered by a thread that lost it and by another that has since acquired it."""
     place = Place()
     client = place.client()
     lock = Lock(client, "stock")

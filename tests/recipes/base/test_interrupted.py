@@ -1,8 +1,8 @@
-"""Entering and leaving a recipe is interrupted at every possible moment: no key may stay in the store.
+"""Interrupting a recipe's entry or exit at any point must leave no key in the store.
 
-In blocking code a signal handler raises, as a notebook's stop button or a task runner's time limit does. Python runs
-handlers when a function begins and when a call into C has returned, which is where a profiler is called, too. In
-asyncio the task is cancelled at each of its steps.
+In blocking code a signal handler raises, like a notebook's stop button or a task runner's time limit. Python runs
+handlers on function entry and after a C call returns, which is also where a profiler is called. In asyncio the task is
+cancelled at each of its steps.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ RECIPES: dict[str, Callable[[Any], Any]] = {
 
 
 def left_behind(place: Place) -> list[bytes]:
-    """Keys on a lease, after the keepers have done all that they were told."""
+    """Return the leased keys once the keepers have finished their pending work."""
     found: list[bytes] = []
-    for collect in (bool, gc.collect):  # which takes longer than all the rest, and is needed for few
+    for collect in (bool, gc.collect):  # slower than everything else, and rarely needed
         collect()
         for client in place.clients:
             client.keep()
@@ -60,7 +60,7 @@ def left_behind(place: Place) -> list[bytes]:
 
 @pytest.fixture(autouse=True)
 def no_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other tests import `coord.integrations.logging`, whose listener has moments of its own, more with each try."""
+    """Other tests import `coord.integrations.logging`, whose listener adds more interruption points with each try."""
     monkeypatch.setattr("coord._core.events.listeners", [])
 
 
@@ -68,18 +68,18 @@ def no_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Raised(BaseException):
-    """What the handler raises."""
+    """The exception that the handler raises."""
 
 
 class Handler:
-    """Raises at one of the moments at which Python runs signal handlers in this block."""
+    """Raises at one of the points in this block where Python runs signal handlers."""
 
     def __init__(self, number: int) -> None:
         self.left = number
 
     def __enter__(self) -> None:
-        # A collection would run finalizers of other tests' garbage. pytest keeps what is raised in those, and with it
-        # all frames of the recipe, whose keys then still have an owner.
+        # A collection would run finalizers for other tests' garbage. pytest keeps exceptions raised there, and with
+        # them all of the recipe's frames, so its keys would still have an owner.
         gc.disable()
         sys.setprofile(self)  # not a bound method, which Python frees while it is still calling it
 
@@ -87,10 +87,10 @@ class Handler:
         sys.setprofile(None)
 
     def __call__(self, frame: FrameType, event: str, _argument: object) -> None:
-        # An object has been made when its __init__ returns; no event is reported for the class.
+        # An object exists once its __init__ returns; no event is reported for the class.
         if event not in ("call", "c_return") and (event, frame.f_code.co_name) != ("return", "__init__"):
             return
-        # The server and the keeper are other processes and threads, which direct.py calls in this one.
+        # The server and the keeper normally run in other processes and threads, but here they are called directly.
         above = frame.f_back if event == "call" else frame
         while above is not None:
             if above.f_code.co_filename == direct.__file__:
@@ -102,7 +102,7 @@ class Handler:
 
 
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
-    """Its background tasks run when the test says so."""
+    """The test decides when its background tasks run."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place, 1)
@@ -115,7 +115,7 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
         return self
 
     def abandon(self) -> None:
-        # They end in their threads, where no signal handler runs.
+        # They finish in their own threads, where no signal handler runs.
         self.stopped += self.programs
         self.programs = []
 
@@ -128,7 +128,7 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
     "ignore:.*was never opened:RuntimeWarning",
     "ignore:coroutine .* was never awaited",
     "ignore:.*is released, because:RuntimeWarning",
-    "ignore::pytest.PytestUnraisableExceptionWarning",  # what is raised while a generator is being closed is lost
+    "ignore::pytest.PytestUnraisableExceptionWarning",  # an exception raised while a generator is being closed is lost
 )
 def test_a_signal_handler_raises(recipe: str) -> None:
     RECIPES[recipe](Client(Place()))  # imports the recipe; an interrupted import can leave its lock held
@@ -140,11 +140,11 @@ def test_a_signal_handler_raises(recipe: str) -> None:
             pass
         gc.enable()  # not in `Handler.__exit__`, which is interrupted, too
         client.stopped.clear()
-        while client.programs:  # threads that nobody stopped must come to their end
+        while client.programs:  # threads that were never stopped must still exit
             with contextlib.suppress(ClosedError):
                 run_blocking(client.programs.pop()(client))
         assert left_behind(place) == [], f"interrupted at moment {number}"
-        if handler.left >= 0:  # it did not come any more
+        if handler.left >= 0:  # the interrupt never fired
             assert number > 20, "too few moments were tried"
             return
 
@@ -153,7 +153,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
 
 
 class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
-    """Every request and every wait gives way to the event loop, so that the task can be cancelled there."""
+    """Every request and wait yields to the event loop, so that the task can be cancelled there."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place, 1)
@@ -190,7 +190,7 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
 
 
 async def awaits(client: AsyncClient) -> None:
-    """Without a block: who is cancelled has nothing that could be closed."""
+    """Without a `with` block, a cancelled caller has nothing to close."""
     registration = await client.register("orders", "a:1").open()
     await registration.close()
 

@@ -1,4 +1,4 @@
-"""Which keys below the name of a lock are places in its queue."""
+"""Which keys under a lock's name are entries in its queue."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_names_may_hold_anything() -> None:
 # --- no recipe touches the keys of another
 
 Use = Generator[None, None, None]
-"""Uses a recipe, yields while others use theirs with the same name, and then checks that it finds its own alone."""
+"""Uses a recipe, yields while other recipes use the same name, then checks that it sees only its own data."""
 
 Recipe = Callable[[coord.Client, str], Use]
 
@@ -252,7 +252,7 @@ RECIPES: tuple[Recipe, ...] = (
 @pytest.mark.parametrize("recipes", [RECIPES, RECIPES[::-1]], ids=["in order", "in reverse"])
 @pytest.mark.parametrize("below", ["", "/a"], ids=["same name", "names below each other"])
 def test_no_recipe_touches_the_keys_of_another(recipes: Sequence[Recipe], below: str) -> None:
-    """All are used at once. The first one changes and deletes what is its own before the others check theirs."""
+    """All recipes are in use at once. The first changes and deletes its data before the others check theirs."""
     with coord.connect("memory://") as client:
         uses = [recipe(client, "app" + below * depth) for depth, recipe in enumerate(recipes)]
         for use in uses:

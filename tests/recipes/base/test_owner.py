@@ -1,4 +1,4 @@
-"""What contenders say of themselves."""
+"""The owner information that contenders store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
 
 
 class Client:
-    """Something that stands for a client."""
+    """A stand-in for a client."""
 
 
 def test_what_is_stored_is_read_again() -> None:

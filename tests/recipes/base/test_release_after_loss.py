@@ -1,4 +1,4 @@
-"""Giving back what was lost before, and nobody had noticed: the deletion's own answer tells."""
+"""Releasing a lock whose loss went unnoticed: the response to the deletion reveals it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
 
 @pytest.mark.parametrize("happened", [False, True])
 def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The keeper deletes it once more, and finds no key if the first deletion was carried out."""
+    """The keeper retries the deletion, and finds no key if the first one was applied."""
     place = Place()
     client = place.client()
     lock = Lock(client, "stock")
@@ -144,5 +144,5 @@ def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.M
 
 
 def programs(client: DirectBackend) -> Any:
-    """It has what an election wants of a client."""
+    """The minimal client that an election needs."""
     return client

@@ -1,4 +1,4 @@
-"""The range mirror with many instances: the cost of events, and snapshots that never change."""
+"""The range mirror with many instances: the cost of events, and immutable snapshots."""
 
 from __future__ import annotations
 

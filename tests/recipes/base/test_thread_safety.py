@@ -1,6 +1,6 @@
-"""One object that many threads use: another thread uses it before each instruction of its module, one after the other.
+"""Thread safety: a second thread uses the object before each instruction of its module in turn.
 
-So every moment at which the interpreter may switch threads is tried, and none is left to chance.
+This deterministically covers every point at which the interpreter may switch threads.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.support.direct_backend import DirectBackend, Place
 
 @pytest.fixture
 def other() -> Iterator[ThreadPoolExecutor]:
-    """Another thread, the same one each time."""
+    """A reusable second thread."""
     with ThreadPoolExecutor(1, thread_name_prefix="other") as thread:
         yield thread
 
@@ -42,14 +42,14 @@ def other() -> Iterator[ThreadPoolExecutor]:
 def at_each_switch(
     other: ThreadPoolExecutor, modules: tuple[ModuleType, ...], work: Work, theirs: Work
 ) -> Iterator[Interrupt]:
-    """Do `work` again and again, each time with `theirs` done in the other thread at another moment."""
+    """Run `work` repeatedly, each time running `theirs` in the other thread at a different point."""
     for interrupt in everywhere(*modules):
         interrupt.during(work, lambda: other.submit(theirs).result())
         yield interrupt
 
 
 class Halfway:
-    """Has the other thread do `work`, but stop before its request until this one is about to make its own."""
+    """Runs `work` in the other thread, pausing before its request until this thread is about to send its own."""
 
     def __init__(self, client: DirectBackend, other: ThreadPoolExecutor, work: Work) -> None:
         self._other = other
@@ -80,7 +80,7 @@ class Halfway:
 def at_each_switch_halfway(
     other: ThreadPoolExecutor, modules: tuple[ModuleType, ...], make: Callable[[DirectBackend], Work]
 ) -> Iterator[int]:
-    """The work that `make` returns, done once, and then in both threads; yields how often it was done."""
+    """Run the work that `make` returns once, then in both threads. Yield the number of runs."""
     for interrupt in everywhere(*modules):
         client = Place().client()
         work = make(client)
@@ -92,8 +92,8 @@ def at_each_switch_halfway(
 
 
 def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolExecutor) -> None:
-    """The guards stood in a list that one thread searched while others took out of it: an `IndexError`, and a lock that
-    was renewed for ever."""
+    """Regression: one thread searched the list of guards while others removed from it, causing an `IndexError` and a
+    lock that was renewed forever."""
     place = Place()
     pool = Semaphore(place.client(), "pool", 10)
 
@@ -124,7 +124,7 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
 
 
 def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
-    """Both saw that there was one more receipt to use, and one of them got an `IndexError`."""
+    """Regression: both threads saw one remaining receipt, and one of them got an `IndexError`."""
     mails: list[Queue] = []
 
     def make(client: Any) -> Work:
@@ -136,7 +136,7 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
 
 
 def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
-    """Two calls had one number, and one of them took what the other had done for its own."""
+    """Regression: two calls got the same number, and one mistook the other's write for its own."""
     limits: list[RateLimit] = []
 
     def make(client: Any) -> Work:
@@ -148,7 +148,7 @@ def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
 
 
 def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> None:
-    """Another thread that resigned in this moment made `campaign` return None."""
+    """Regression: `campaign` returned None if another thread resigned at that moment."""
     client: Any = Place().client()
     cron = Election(client, "cron")
 
@@ -163,7 +163,7 @@ def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> 
 
 
 def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The second thread's replaced the first one's, which followed the keys until the client was closed."""
+    """Regression: the second thread's watcher replaced the first one's, which leaked until the client was closed."""
     plain = live.LiveViewBase._begin
     refused: list[BaseException | None] = []
 
@@ -178,7 +178,7 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
 
 
 def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> None:
-    """It was an `AttributeError` of None."""
+    """Regression: this raised an `AttributeError` on None."""
     with coord.connect("memory://") as client:
         client.put("settings/level", "7")
         settings = client.cache("settings/")

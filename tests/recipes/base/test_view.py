@@ -13,7 +13,7 @@ from coord.recipes._base.view import FollowTask
 
 
 class Follower:
-    """Follows until it is told to do something else."""
+    """Watches until the test tells it to do something else."""
 
     snapshot = None
     age = 0.0
@@ -32,11 +32,11 @@ class Follower:
         raise ClosedError("the watch was closed")
 
     def close(self) -> None:
-        """Nothing is open."""
+        """There is nothing to close."""
 
 
 def test_closing_is_no_failure() -> None:
-    """It ends the watch a moment before it stops the program, whose handle then logged an error."""
+    """Regression: closing ended the watch just before stopping the task, whose handle then logged an error."""
     follower: Any = Follower()
     following = FollowTask(follower)
     follower.then = following.close
@@ -47,7 +47,7 @@ def test_closing_is_no_failure() -> None:
 
 
 def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
-    """A partitioner that was closed while it took a shard stayed a member, and its shards belonged to nobody."""
+    """Regression: a partitioner closed while acquiring a shard stayed a member, and its shards were orphaned."""
     follower: Any = Follower()
     following = FollowTask(follower)
     calls = 0

@@ -1,4 +1,4 @@
-"""Models for the tests of configurations."""
+"""Models for the configuration tests."""
 
 from __future__ import annotations
 

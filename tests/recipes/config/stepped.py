@@ -49,7 +49,7 @@ class Client(DirectBackend):
 
 
 class Stepped(Config[Any]):
-    """Receives all events before it waits for a change to be shown."""
+    """Delivers all events before waiting for a change to become visible."""
 
     def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
         if self._following is not None:
@@ -67,7 +67,7 @@ def key_ranges() -> KeyRanges:
 
 
 def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[ConfigChange[Any]]:
-    """Let the follower receive the next events; returns the changes."""
+    """Deliver the next events to the follower and return the changes."""
     following: Any = opened._following
     following.follower.move(opened._client._backend)
     changes: list[ConfigChange[Any]] = []

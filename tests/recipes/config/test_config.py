@@ -1,4 +1,4 @@
-"""Reading a configuration: the shown state, errors, the last-good-state file, callbacks. No network."""
+"""Reading a configuration: visible state, errors, the last-good-state file and callbacks. No network."""
 
 from __future__ import annotations
 

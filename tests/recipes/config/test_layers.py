@@ -1,4 +1,4 @@
-"""How changes modify the stored texts, and how the layers of a configuration are combined."""
+"""How changes modify the stored strings, and how the layers of a configuration are combined."""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ def test_an_invalid_rollout_is_logged_and_ignored(server: Server, client: Client
 
 
 def two(server: Server) -> tuple[Config[Any], Config[Any]]:
-    """A process that rollouts of this test include, and one that they do not."""
+    """Return one process that this test's rollouts include and one that they exclude."""
     return config(Client(server, 2), labels={"zone": "a"}), config(Client(server, 3), labels={"zone": "b"})
 
 

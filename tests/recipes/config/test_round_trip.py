@@ -1,4 +1,4 @@
-"""What `update` accepts, every other process reads back equal."""
+"""Any value that `update` accepts is read back unchanged by other processes."""
 
 import dataclasses
 import os

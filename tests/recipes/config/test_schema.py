@@ -1,4 +1,4 @@
-"""Models of configurations, and the stored text of their values."""
+"""Configuration models and the serialization of their values."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_a_pydantic_model_validates_itself() -> None:
 
 
 def test_errors_name_the_field_and_not_the_value() -> None:
-    """The text of pydantic's error contains the value, so a password would be written to every log."""
+    """pydantic's error message contains the value, which would leak passwords into logs."""
     with pytest.raises(ConfigInvalid) as refusal:
         built(Model, whole="101")
     assert str(refusal.value) == "whole: is too large"

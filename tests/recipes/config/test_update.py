@@ -1,4 +1,4 @@
-"""Changes of a configuration: requests, conflicts, lost answers, the history. No network."""
+"""Updating a configuration: requests, conflicts, lost responses and history. No network."""
 
 from __future__ import annotations
 
@@ -208,7 +208,7 @@ def count_up(found: Any) -> dict[str, str]:
 
 
 def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
-    """The next write succeeds, its answer is lost, and then `and_then` is called."""
+    """Apply the next write, lose its response, and then call `and_then`."""
     plain = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
@@ -223,7 +223,7 @@ def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
 
 
 def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
-    """It has the number that the own entry had in an earlier attempt."""
+    """It has the number that our own entry had in an earlier attempt."""
     plain = client._commit
     writes: list[Txn] = []
 

@@ -1,4 +1,4 @@
-"""The blocking election on a backend without network."""
+"""The blocking election, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.direct_backend import DirectBackend, Place
 
 
 class Client(DirectBackend):
-    """A client whose background tasks are run at once."""
+    """A client that runs background tasks immediately."""
 
     timeout: float | None = 5.0
 
@@ -38,7 +38,7 @@ def keys(place: Place) -> list[bytes]:
 
 
 class OtherCandidate:
-    """A candidate at the end of the queue, made by another client."""
+    """Add another client's candidate to the end of the queue."""
 
     def __init__(self, place: Place, value: bytes) -> None:
         self.client = client_of(place)
@@ -289,7 +289,7 @@ def test_an_unrelated_not_owner_error_is_not_taken_for_a_loss() -> None:
 
 
 class Inline(DirectBackend):
-    """Background programs run to their end at once."""
+    """Background tasks run to completion immediately."""
 
     def _background(self, program: Any, *, name: str) -> Any:
         run_blocking(program(self))

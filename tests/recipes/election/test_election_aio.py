@@ -1,4 +1,4 @@
-"""The asyncio election on a backend without network."""
+"""The asyncio election, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.direct_backend import DirectBackend, Place
 
 
 class Client(DirectBackend):
-    """A client with programs in tasks."""
+    """A client that runs coroutines as tasks."""
 
     timeout: float | None = 5.0
     programs: AsyncBackgroundTasks | None = None

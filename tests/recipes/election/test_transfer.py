@@ -1,4 +1,4 @@
-"""Transfers of leadership, on a backend without network."""
+"""Leadership transfer, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def test_leadership_is_not_proven_during_a_transfer() -> None:
 
 
 def fail_writes(client: Client, error: Exception, *, happens: bool, times: int = 1000) -> None:
-    """Make the next transactions that write raise `error`, after they were applied if `happens`."""
+    """Make the next write transactions raise `error`. If `happens`, they are applied first."""
     plain = client._commit
     left = [error] * times
 

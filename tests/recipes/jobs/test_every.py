@@ -1,4 +1,4 @@
-"""Periodic jobs: schedules, and the blocking and asyncio classes on a backend without network."""
+"""Periodic jobs: schedules, and the blocking and asyncio classes on the in-process backend."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ RUNS = b"coord/every/cleanup/runs/"
 
 
 class Enough(BaseException):
-    """Ends a job that goes on for ever."""
+    """Stops a job that would run forever."""
 
 
 def times(count: int, then: Callable[[], object] = lambda: None) -> Callable[[], None]:
-    """A function that ends its job at its last call."""
+    """A function that stops its job on its last call."""
     left = [count]
 
     def function() -> None:
@@ -58,17 +58,17 @@ def every(client: DirectBackend, **changes: object) -> Every:
 @pytest.mark.parametrize(
     ("schedule", "last", "wall", "expected"),
     [
-        (Interval(100), 300, 310, 400),  # begun already: the next one
+        (Interval(100), 300, 310, 400),  # already started, so the next one
         (Interval(100), 300, 400, 400),  # due now
-        (Interval(100), 300, 499, 400),  # late, and made up for
-        (Interval(100), 300, 955, 900),  # of those missed the newest alone
-        (Interval(100), 300, 50, 400),  # the clock was set back: nothing again
-        (Interval(100), 900, 310, 1000),  # somebody's clock is ahead
+        (Interval(100), 300, 499, 400),  # late, and caught up
+        (Interval(100), 300, 955, 900),  # only the latest missed run
+        (Interval(100), 300, 50, 400),  # the clock was set back: no rerun
+        (Interval(100), 900, 310, 1000),  # another clock is ahead
         (Interval(100, grace=20), 300, 420, 400),
-        (Interval(100, grace=20), 300, 421, 500),  # too late for it
+        (Interval(100, grace=20), 300, 421, 500),  # too late to catch up
         (Interval(100, offset=30), 330, 429, 430),
         (Interval(100, offset=30), 330, 430, 430),
-        (Interval(60), 300, 301, 360),  # another period than what was begun
+        (Interval(60), 300, 301, 360),  # the period has changed since the last run
         (Interval(70), 300, 301, 350),
     ],
 )
@@ -91,7 +91,7 @@ def berlin(day: str) -> datetime:
     ],
 )
 def test_cron_when_daylight_saving_time_changes(expression: str, start: str, expected: list[str]) -> None:
-    """Whoever looks, and whenever, sees the same instants."""
+    """Every process computes the same due times, whenever it checks."""
     schedule = Cron(expression, "Europe/Berlin")
     begin = int(berlin(start).timestamp() * 1000)
     found = list(itertools.accumulate(expected, lambda due, _: schedule.after(due), initial=begin - 1))[1:]
@@ -104,7 +104,7 @@ def test_cron_when_daylight_saving_time_changes(expression: str, start: str, exp
 
 @pytest.mark.parametrize(("day", "hours"), [("2026-03-28", (0, 23.5, 47)), ("2026-10-24", (0, 24, 49))])
 def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also when another process takes over, in the middle of the night on which the clocks change."""
+    """This also holds if another process takes over during a daylight saving time change."""
     monkeypatch.setattr(every_module, "CLOCK_CHECK_SECONDS", 900.0)
     place = Place()
     start = berlin(day).timestamp() - place.clock.now()
@@ -192,11 +192,11 @@ def test_runs_are_remembered() -> None:
 
 @pytest.mark.parametrize("failure", [SpaceExceeded("full"), HistoryLost("restored")])
 def test_server_failures_do_not_end_the_job(failure: CoordError) -> None:
-    """Every process that led while the server was full gave up, and nothing was run ever after."""
+    """Regression: every process that led while the server was full gave up, so the job never ran again."""
     client = Place().client()
 
     def then() -> None:
-        client.failures.append(failure)  # for the record of the end, and then for that of the next beginning
+        client.failures.append(failure)  # for recording the end, and then the next start
 
     client.failures.append(failure)
     with pytest.raises(Enough):
@@ -213,7 +213,7 @@ def test_a_failure_is_recorded_and_logged(caplog: pytest.LogCaptureFixture) -> N
 
 
 def test_a_base_exception_ends_only_one_run() -> None:
-    """`sys.exit()` and an await that somebody else had cancelled ended the job for good, in every process that led."""
+    """Regression: `sys.exit()` or an externally cancelled await permanently stopped the job in each leader."""
     place = Place()
     ends: list[BaseException] = []
 

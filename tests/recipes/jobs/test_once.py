@@ -1,4 +1,4 @@
-"""A job that is run once, on a backend without network, blocking and asyncio."""
+"""Run-once jobs, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 

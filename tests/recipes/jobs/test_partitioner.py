@@ -1,4 +1,4 @@
-"""The partitioner: how shards are divided, and both APIs on a backend without network."""
+"""The partitioner: shard assignment, and both APIs on the in-process backend."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
         return [len(part.owned) for part in parts]
 
     owned()
-    old[0][1].release()  # it finishes with what the others get
+    old[0][1].release()  # it finishes work on the shards that move to others
     assert owned() == [2, 1, 1, 0]
     assert caplog.text.count("this one uses 6, and owns none") == 1
     close(parts.pop(2))
@@ -209,7 +209,7 @@ def test_changes() -> None:
 def test_requests() -> None:
     place = Place()
     _, its = opened(place, 1)
-    # Two looks and a claim for each shard; the keeper puts the member's key.
+    # Two reads and a claim for each shard. The keeper puts the member's key.
     assert len(its.client.requests) == 2 + 4
 
 
@@ -299,7 +299,7 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
 
     def looked_at(shard: Shard) -> LeaseState:
         monkeypatch.setattr(Shard, "state", state)
-        catch_up(second)  # as another thread may, in the middle of the look
+        catch_up(second)  # as another thread might, in the middle of the read
         return shard.state
 
     monkeypatch.setattr(Shard, "state", property(looked_at))

@@ -1,4 +1,4 @@
-"""Unit tests of progress, on a backend without a network."""
+"""Progress, on the in-process backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work that runs once at a time and once per period, on a backend without network, blocking and asyncio."""
+"""Work that runs one at a time and once per period, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``lock.acquire()`` and ``lock.release()``, as with the locks of `threading` and `asyncio`; every kind of lock."""
+"""``acquire()`` and ``release()`` on every kind of lock, as in `threading` and `asyncio`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ KINDS: dict[str, Callable[..., Any]] = {
 
 
 def places(place: Place) -> int:
-    """How many keys there are of holders and waiters."""
+    """Return the number of holder and waiter keys."""
     return sum(bool(item.lease) for item in place.server.range(Get(b"\0", b"\0")).items)
 
 
@@ -103,7 +103,7 @@ def test_the_guard_may_be_released_from_another_thread() -> None:
 
 
 def test_what_an_ended_thread_or_task_acquired_can_be_released_by_others() -> None:
-    """`asyncio.gather`, fixtures and, in Python 3.11, `asyncio.wait_for` run `acquire` in a task of its own."""
+    """`asyncio.gather`, fixtures and, in Python 3.11, `asyncio.wait_for` run `acquire` in a separate task."""
     place = Place()
     lock = Lock(place.client(), "stock")
     in_thread(lock.acquire)()

@@ -1,4 +1,4 @@
-"""The wait graph: what keys are places, who waits for whom, and which circles can never end."""
+"""The wait graph: which keys are queue entries, who waits for whom, and which cycles are deadlocks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.direct_backend import Place
 
 
 def items(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
-    """Places of these owners, in this order; a lower-case owner of a read/write lock reads."""
+    """Return queue entries for these owners, in order. In a read/write lock, lowercase owners are readers."""
     found = []
     for at, owner in enumerate(owners, 1):
         start = below_readers if owner.islower() else below
@@ -112,7 +112,7 @@ def test_it_is_read_at_one_revision() -> None:
     client = place.client()
     with Lock(client, "shop/a"), RWLock(client, "shop/b").read(), Semaphore(client, "shop/c", 2), Lock(client, "other"):
         place.server.txn(Txn(then=(Put(b"shop/12"), Put(b"shop/a/config"))))
-        place.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but on no lease
+        place.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
         client.requests.clear()
         graph = Reader(client).lock_graph("shop/")
         assert [(each.name, each.kind, each.permits) for each in graph.locks] == [
@@ -122,7 +122,7 @@ def test_it_is_read_at_one_revision() -> None:
         ]
         assert all(len(each.holders) == 1 for each in graph.locks)
         assert graph.revision == place.server.machine.revision
-        assert len(client.requests) == 5  # three ranges; the places among them; the number of permits
+        assert len(client.requests) == 5  # three ranges, their queue entries, and the permit count
         assert {each.name for each in Reader(client).lock_graph("").locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 

@@ -1,4 +1,4 @@
-"""The blocking lock on a backend without network."""
+"""The blocking lock, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     client.failures.append(Unavailable("down"))
     held.release()
     assert keys(place) == [held.key]
-    place.clock.advance(1.01)  # the caller's own budget is over
+    place.clock.advance(1.01)  # the caller's own timeout has expired
     client.keep()
     assert keys(place) == []
 
@@ -203,7 +203,7 @@ REFUSED = "cannot connect: Connection refused (a:1)"
 
 
 def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who had mistyped the address was told that the lock was taken."""
+    """Regression: a mistyped address was reported as a held lock."""
     client = Place().client()
 
     def refuse(_duty: object) -> None:

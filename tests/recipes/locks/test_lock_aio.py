@@ -1,4 +1,4 @@
-"""The asyncio lock on a backend without network."""
+"""The asyncio lock, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def keys(place: Place) -> list[bytes]:
 
 
 def lose_from_a_thread(client: DirectBackend) -> None:
-    """Losses come from the keeper's thread."""
+    """Losses are reported from the keeper's thread."""
     thread = threading.Thread(target=client.lose)
     thread.start()
     thread.join()
 
 
 def take_away(place: Place, held: AsyncGuard, by: str) -> None:
-    """As somebody else does; the client knows nothing of it."""
+    """Act as another client would, without this client's knowledge."""
     if by == "revoke":
         place.server.revoke(held.lease)
     else:
@@ -46,7 +46,7 @@ def take_away(place: Place, held: AsyncGuard, by: str) -> None:
 
 
 async def turns(count: int = 5) -> None:
-    """Let the loop run what is scheduled."""
+    """Let the loop run its scheduled callbacks."""
     for _ in range(count):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Several names as one lock on a backend without network, on both APIs."""
+"""Multi-name locks, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_requests() -> None:
     assert len(client.requests) == 2
     client.requests.clear()
     three.acquire().release()
-    # A claim for each, one look at all of them, one deletion of all.
+    # One claim per name, one read of all of them, and one deletion.
     assert len(client.requests) == 3 + 1 + 1
 
 

@@ -1,4 +1,4 @@
-"""The re-entrant lock on a backend without network, on both APIs."""
+"""The reentrant lock, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_given_owner_is_the_same_in_all_threads_of_a_client() -> None:
 
 
 def test_threads_of_one_owner_that_ask_concurrently_get_one_place() -> None:
-    """Without a gate both would queue, and the second wait for the first."""
+    """Without a gate, both would queue and the second would wait for the first."""
     place = Place()
     busy = Lock(place.client(), "stock").acquire()
     client = place.client()
@@ -182,7 +182,7 @@ def test_a_loss_ends_all_blocks_of_a_task_with_one_error() -> None:
 
 
 def test_a_key_that_another_client_deleted_ends_all_guards_of_its_owner() -> None:
-    """The next one to enter joined the others without a request, beside the lock's new holder."""
+    """Regression: the next caller reentered without a request, although the lock had a new holder."""
     place = Place()
     client = place.client()
     lock = RLock(client, "stock")

@@ -1,4 +1,4 @@
-"""The read/write lock on a backend without network, on both APIs."""
+"""The read/write lock, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.direct_backend import Place
 
 
 def test_a_reader_waits_for_a_writer_that_waits() -> None:
-    """Else a writer would wait for as long as new readers come."""
+    """Otherwise a steady stream of readers would starve the writer."""
     place = Place()
     reader = RWLock(place.client(), "stock").read().acquire()
     waiting, late = place.client(), RWLock(place.client(), "stock")

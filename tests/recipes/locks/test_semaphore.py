@@ -1,4 +1,4 @@
-"""The semaphore on a backend without network, on both APIs."""
+"""The semaphore, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_requests() -> None:
     waiter.requests.clear()
     waiter.while_waiting.append(lambda: held[0].release())
     Semaphore(waiter, "pool", 2).acquire().release()
-    # Its claim, a look, a look after the wait, its release: nobody stands behind it who must be told.
+    # A claim, a read, another read after the wait, and a release. There is no later waiter to notify.
     assert len(waiter.requests) == 4
 
 

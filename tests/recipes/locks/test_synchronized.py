@@ -1,4 +1,4 @@
-"""Functions under a lock, on a backend without network, on both APIs."""
+"""Synchronized functions, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.direct_backend import Place
 
 
 class Client(Recipes):
-    """A blocking client on a backend without network."""
+    """A blocking client on the in-process backend."""
 
     timeout = None
     _background: Any = None
@@ -30,7 +30,7 @@ class Client(Recipes):
 
 
 class AsyncClient(AsyncRecipes):
-    """An asyncio client on a backend without network."""
+    """An asyncio client on the in-process backend."""
 
     timeout = None
     _background: Any = None

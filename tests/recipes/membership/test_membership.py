@@ -1,4 +1,4 @@
-"""Members, parties and monitors, blocking and asyncio, on a backend without network."""
+"""Members, parties and monitors, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 

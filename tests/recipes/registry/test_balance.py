@@ -1,4 +1,4 @@
-"""Load balancing: each balance with many instances and calls."""
+"""Each load-balancing policy, with many instances and calls."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
 
 
 def test_sticky_is_the_same_in_every_process() -> None:
-    """The assignment is part of the behaviour that other versions of coord must share."""
+    """The assignment must stay the same across coord versions."""
     found = owners(made(*[1] * 5))
     assert [found[key] for key in range(8)] == ["i0002", "i0001", "i0004", "i0002", "i0002", "i0003", "i0001", "i0004"]
 

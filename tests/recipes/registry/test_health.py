@@ -23,7 +23,7 @@ from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 
 def checked(limit: int, *errors: Exception | None) -> HealthChecker:
-    """A checker after checks that ended with these errors; None for one that passed."""
+    """Return a checker after checks with these errors; None stands for a pass."""
     checker = HealthChecker(Check(bool, 10.0, 4.0, limit), "s")
     for error in errors:
         checker._ended(CheckRun(), error)
@@ -115,7 +115,7 @@ class Reports(list[bool]):
 
 
 def ended() -> None:
-    """Wait for the threads of checks."""
+    """Wait for the check threads."""
     for thread in threading.enumerate():
         if thread.name.startswith("coord-check"):
             thread.join(10)
@@ -206,7 +206,7 @@ def test_coroutine_functions_need_asyncio(call: Any) -> None:
 
 
 class Turns(Moments):
-    """The same on asyncio: the event loop runs a few times in each sleep."""
+    """The asyncio equivalent. The event loop runs a few iterations in each sleep."""
 
     async def sleep(self, *, until: float) -> None:
         await super().sleep(until=until)
@@ -293,7 +293,7 @@ class Handle:
 
 
 class Client(DirectBackend):
-    """A client as the registry knows it."""
+    """The minimal client that the registry needs."""
 
     def __init__(self) -> None:
         super().__init__(Place(), 1)

@@ -1,4 +1,4 @@
-"""The layouts of other programs: Go's naming/endpoints, Traefik, CoreDNS."""
+"""Third-party layouts: Go's naming/endpoints, Traefik and CoreDNS."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
 
 
 def test_the_stored_value_equals_gos() -> None:
-    """By json.Marshal of ``struct { Op uint8; Addr string; Metadata interface{} }``."""
+    """Produced by json.Marshal of ``struct { Op uint8; Addr string; Metadata interface{} }``."""
     assert (go().key, go()._encode()) == (b"orders/a:1", b'{"Op":0,"Addr":"a:1","Metadata":null}')
     assert go(metadata={"z": "ü", "a": "1"})._encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
     assert go(id="x/y").key == b"orders/x/y"
@@ -203,7 +203,7 @@ def test_an_unhealthy_instance_is_not_stored() -> None:
 
 
 def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
-    """The declaration that was waited for is withdrawn, and nobody closed anything."""
+    """The awaited declaration is withdrawn although nothing was closed."""
     client = Client()
     made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
     client.reachable = False

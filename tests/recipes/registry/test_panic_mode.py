@@ -18,7 +18,7 @@ from tests.support.direct_backend import Place
 
 
 class Service:
-    """A service of some instances, seen by a roster with a panic mode."""
+    """A service with several instances, watched by a roster with panic mode enabled."""
 
     def __init__(self, count: int, **settings: Any) -> None:
         self.now = 0.0

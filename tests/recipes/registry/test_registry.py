@@ -1,4 +1,4 @@
-"""Registrations and views, blocking and asyncio, on a backend without network."""
+"""Registrations and views, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TTL = 10
 
 
 class Client(DirectBackend):
-    """A client whose keeper is run by the test and not by a thread."""
+    """A client whose keeper is driven by the test instead of a thread."""
 
     timeout: float | None = 5.0
 
@@ -194,7 +194,7 @@ def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
 
 
 class Moved(Client):
-    """Background programs run in a thread, and check for events when the test tells them to."""
+    """Background tasks run in a thread, and check for events when the test tells them to."""
 
     def __init__(self, place: Place, number: int) -> None:
         super().__init__(place, number)
@@ -364,7 +364,7 @@ def test_changes_without_an_open_view(place: Place) -> None:
 
 
 class Looped(Client):
-    """Background programs run as tasks."""
+    """Background coroutines run as tasks."""
 
     def __init__(self, place: Place, number: int) -> None:
         super().__init__(place, number)

@@ -19,7 +19,7 @@ from tests.support.direct_backend import Place
 
 
 class Bare:
-    """A client on a backend without network."""
+    """A client on the in-process backend."""
 
     def __init__(self) -> None:
         self._backend = Place().client()

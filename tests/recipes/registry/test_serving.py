@@ -1,4 +1,4 @@
-"""The address that a server is registered at, and the end of its process."""
+"""The address at which a server is registered, and process shutdown."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def listen_on(monkeypatch, *addresses):
 
 @pytest.fixture
 def port(monkeypatch):
-    """A port on which this process seems to listen, and no other."""
+    """The only port on which this process appears to listen."""
     listen_on(monkeypatch, ("0.0.0.0", 8080))
     monkeypatch.setattr(listening, "_own_address", lambda: "10.0.0.7")
 

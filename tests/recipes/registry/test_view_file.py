@@ -70,7 +70,7 @@ def saved(view: Any) -> None:
 
 
 def write(file: Path, *addresses: str, **options: Any) -> None:
-    """Have a view save these."""
+    """Make a view save these instances."""
     place = Place()
     for address in addresses:
         register(place, address, metadata={"v": address})

@@ -1,4 +1,4 @@
-"""The server's limits, made so small that a few hundred keys reach them, and the check that it keeps to them.
+"""Shrinks the server's limits so that a few hundred keys reach them, and checks that they are respected.
 
 Work is counted here, as records read from or written to the database, because code that forgets to slice its work would
 also forget to report it.
@@ -49,10 +49,10 @@ SMALL: Final[dict[str, object]] = {
     "storage.lmdb_backend.OVERLAY_LIMIT": 24 * KB,
     "snapshot.parts.PART_BYTES": 4 * KB,
 }
-"""Constants below `coord.server`, and their values in the simulator."""
+"""Constants in `coord.server`, and their values in the simulator."""
 
 RECORDS_PER_TURN: Final = 100
-"""The budget, plus one step for each kind of work that may begin in a turn. `clients.BULK_KEYS` is more."""
+"""The budget, plus one step for each kind of work that may start in a turn. `clients.BULK_KEYS` exceeds this."""
 
 QUEUE_BYTES: Final = {
     "queued": 20 * KB,

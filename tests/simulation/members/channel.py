@@ -73,7 +73,7 @@ class Connection(asyncio.Protocol):
 
 
 class Channel:
-    """Calls to one port, on a connection that is opened when it is needed. All errors are `Refused`."""
+    """Calls to one port over a lazily opened connection. All errors are `Refused`."""
 
     def __init__(self, host: str, port: int) -> None:
         self._address = host, port
@@ -82,7 +82,7 @@ class Channel:
 
     @contextlib.asynccontextmanager
     async def stream(self, path: str, request: Any = None, metadata: Metadata = ()) -> AsyncIterator[Call]:
-        """Begin a call with one request, or without a `request` with any number."""
+        """Start a call with one request, or a streaming call if `request` is omitted."""
         async with self._connecting:
             if self._connection is None or self._connection.exchange.exhausted:
                 try:
@@ -123,7 +123,7 @@ class PeerChannel(Channel):
         await self.close()
 
     def get_state(self) -> grpc.ChannelConnectivity:
-        return grpc.ChannelConnectivity.READY  # it connects for each call that needs it, without a back-off
+        return grpc.ChannelConnectivity.READY  # it connects on demand, without backoff
 
     def unary_unary(self, path: str, encode: object, decode: Callable[[bytes], Any]) -> Any:
         async def call(request: Any, timeout: float, metadata: Metadata = ()) -> Any:

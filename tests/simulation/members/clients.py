@@ -1,4 +1,4 @@
-"""Clients that use the cluster through its gRPC API and record what they are told."""
+"""Clients that use the cluster through its gRPC API and record the responses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Clients:
     """The workloads. Each is one round, which `repeat` runs until `stop`.
 
     Attributes:
-        calm: No faults are injected, so no lease may be lost and only a flood may be refused.
+        calm: No faults are injected, so no lease may be lost and only a flood may be rejected.
     """
 
     def __init__(self, world: World, history: History, machines: list[Machine], *, calm: bool) -> None:
@@ -62,7 +62,7 @@ class Clients:
         return not self._stopping.is_set()
 
     async def repeat(self, workload: Workload, pause: float, *, overlapping: bool = False) -> None:
-        """With `overlapping`, a round that waits for a failed member does not keep the next from the other members."""
+        """With `overlapping`, a round stuck on a failed member does not block the next from using other members."""
         async with asyncio.TaskGroup() as rounds:
             while await self._sleep(self._random.uniform(0, 2 * pause)):
                 task = rounds.create_task(self._round(workload))
@@ -228,7 +228,7 @@ class Clients:
                 raise
 
     async def watch(self, prefix: bytes, *, slow: bool = False) -> None:
-        """Watch a prefix forever. After a compaction of the next revision, begin again with the newest."""
+        """Watch a prefix forever. If the next revision is compacted, restart from the latest."""
         while True:
             watch = Watch(prefix, self._history.watched + 1, self._history.watched + 1)
             self._history.watches.append(watch)

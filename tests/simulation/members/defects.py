@@ -1,4 +1,4 @@
-"""Defects that the simulator must find when they are put back into the server."""
+"""Defects that the simulator must find when they are reintroduced into the server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coord.server.state.machine import StateMachine
 
 
 class Defect(NamedTuple):
-    """`replacement` takes the place of an attribute of `owner`. `symptom` is a pattern for the violation."""
+    """`replacement` replaces an attribute of `owner`. `symptom` is a pattern that the violation must match."""
 
     owner: type
     attribute: str

@@ -1,4 +1,4 @@
-"""A disk that can be slow, be full and lose power, and the threads that wait for it."""
+"""A disk that can be slow, fill up or lose power, and the threads that wait for it."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.faulty_files import DATABASE, PREALLOCATE, Fault, FaultyFile,
 
 
 class Disk(Fault):
-    """The state of a disk that outlasts a power loss.
+    """The disk state that survives a power loss.
 
     Attributes:
         full: Neither the log nor the database can grow.
-        stalled_until: By the name of a thread, the time before which it finishes no job.
+        stalled_until: Maps a thread's name to the time before which it finishes no job.
         calls_until_power_loss: The power fails at that file operation; 0 for never.
     """
 
@@ -90,7 +90,7 @@ class _Database:
 
 
 class Worker(WorkerThread):
-    """Runs each job at one instant some time after it was submitted, and reports the result later still."""
+    """Runs each job atomically some time after it was submitted, and reports the result later still."""
 
     def __init__(self, disk: Disk, loop: Any, name: str) -> None:
         self._disk, self._name = disk, name

@@ -1,4 +1,4 @@
-"""What goes wrong during a schedule. Each fault repairs what it broke before it returns."""
+"""The faults injected during a schedule. Each one repairs what it broke before it returns."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def full_disk(run: Simulation, victim: Machine, seconds: float) -> None:
 
 
 async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
-    """The power of one machine, or of all, fails in the middle of a write or while writes wait for the disk."""
+    """Cut the power to one or all machines, in the middle of a write or while writes wait for the disk."""
     victims = [victim] if run.random.random() < 0.6 else list(run.machines)
     if run.random.random() < 0.4:
         for each in victims:
@@ -108,7 +108,7 @@ async def remove_member(run: Simulation, victim: Machine, seconds: float) -> Non
 
 
 async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
-    """Add a learner, promote it and make it the leader. The victim may be down meanwhile, and so not know it."""
+    """Add a learner, promote it and make it the leader. The victim may be down and miss the change."""
     async with run.changing_members:
         if len(run.members()) > 2 and run.random.random() < 0.5:
             victim.kill()

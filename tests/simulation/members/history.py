@@ -1,4 +1,4 @@
-"""What the clients were told, and whether one sequence of revisions explains all of it.
+"""Records the clients' responses and checks that one sequence of revisions explains them all.
 
 That sequence comes from the watchers of all keys. Reads, writes and other watchers are compared with it at the end.
 """
@@ -31,7 +31,7 @@ def events_of(pairs: Iterable[Any]) -> list[Event]:
 
 @dataclass(slots=True)
 class Watch:
-    """What one watcher received of the revisions from `start` up to, but without, `end`."""
+    """The events that one watcher received from revision `start` up to, but not including, `end`."""
 
     prefix: bytes
     start: int
@@ -56,7 +56,7 @@ class History:
         revisions: The events of each revision from 2 on, without a gap.
         newest: The highest revision that any client has seen.
         written: Puts that were acknowledged.
-        refused: Values of puts that were refused in a way that promises that they have no effect.
+        refused: Values of puts that were rejected with a guarantee that they had no effect.
         reads: Revision, prefix and result of reads. The result is a number if only the keys were counted.
     """
 
@@ -87,7 +87,7 @@ class History:
             require(self._log.setdefault(entry.index, entry) == entry, f"members differ at entry {entry.index}")
 
     def saw_events(self, watch: Watch, events: list[Event]) -> None:
-        """Take one response. It must contain whole revisions, in order."""
+        """Record one response. It must contain whole revisions, in order."""
         revisions = [event.revision for event in events]
         require(revisions == sorted(revisions) and revisions[0] >= watch.end, f"{revisions} follow {watch.end - 1}")
         watch.events += events
@@ -117,7 +117,7 @@ class History:
             require(value not in self.refused, f"the put of {value!r} was refused, but applied")
 
     def _check_reads(self) -> None:
-        """Each read shows exactly the state of its revision, so all of an entry or none of it."""
+        """Check that each read matches the state at its revision, so it sees an entry entirely or not at all."""
         state: dict[bytes, Event] = {}
         applied = 1
         for revision, prefix, result in sorted(self.reads, key=lambda read: read[0]):

@@ -17,7 +17,7 @@ UNIT_SECONDS: Final = 0.0001
 
 
 class Violation(AssertionError):
-    """The cluster broke a guarantee."""
+    """The cluster violated a guarantee."""
 
 
 def require(condition: object, text: str) -> None:
@@ -90,7 +90,7 @@ class Loop:
         work: Units of work in the current turn.
         after_turn: Called at the end of each turn.
         paused_until: The process does not run before this time.
-        resources: What the operating system releases when the process ends.
+        resources: Resources that the operating system releases when the process exits.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -129,7 +129,7 @@ class Loop:
         self.work = 0
 
     def kill(self) -> None:
-        """End the process. Its coroutines are closed now; otherwise their cleanup would run on another loop."""
+        """Kill the process. Its coroutines are closed now, or their cleanup would run on another loop."""
         self.dead = True
         with self._entered():
             for coroutine in [cast(Any, task.get_coro()) for task in self._tasks]:

@@ -44,7 +44,7 @@ class Machine:
     """One host.
 
     Attributes:
-        loop: The loop of the server's process; None while there is none.
+        loop: The loop of the server's process, or None while it is down.
         removed: The member was removed from the cluster, or is about to be.
     """
 
@@ -82,7 +82,7 @@ class Machine:
         loop.create_task(self._serve(loop)).add_done_callback(self._exited)
 
     def stop(self) -> None:
-        """Ask the server to stop. It is started again when it has."""
+        """Stop the server gracefully. It is restarted once it has exited."""
         if self._server is not None:
             self._server.request_stop()
 

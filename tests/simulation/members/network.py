@@ -11,7 +11,7 @@ from typing import Any, Final
 from tests.simulation.members.loop import Loop, World
 
 KERNEL_BYTES: Final = 8 << 10
-"""Unread bytes that the kernels hold. More stay in the buffer of the sender's transport."""
+"""Size of the kernel buffers. Any excess stays in the sender's transport."""
 
 _RETRANSMIT_SECONDS: Final = 0.2
 
@@ -20,7 +20,7 @@ class Network:
     """The links between hosts, and their listening ports.
 
     Attributes:
-        cuts: Pairs of sender and recipient between which nothing passes, once for each fault that cuts them.
+        cuts: Blocked (sender, recipient) pairs, listed once for each fault that blocks them.
         off: Hosts without power.
         delays: Extra latency of hosts.
         transports: The open ends of all connections.
@@ -45,7 +45,7 @@ class Network:
 
 
 class NetworkLoop(Loop):
-    """The loop of a process on the host `name`. A listening Unix socket stands for the port that its file is named."""
+    """The loop of a process on the host `name`. A listening Unix socket represents the port in its file name."""
 
     def __init__(self, network: Network, name: str) -> None:
         super().__init__(network.world, name)
@@ -190,7 +190,7 @@ class Transport(asyncio.Transport):
             self._end(None)
 
     def abort(self, error: ConnectionError | None = None) -> None:
-        """Reset the connection. What the other end has not read is lost."""
+        """Reset the connection, discarding any data that the peer has not read."""
         if not self._closing:
             self.peer._input.clear()
             self.peer._unread = 0

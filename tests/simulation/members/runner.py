@@ -1,4 +1,4 @@
-"""Runs schedules of whole members. A failure prints its seed, its last events and the command that repeats it."""
+"""Runs schedules of whole members. A failure prints its seed, its last events and a command to reproduce it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MAX_FAILURES: Final = 10
 def run_one(seed: int, *, defect: str = "", verbose: bool = False) -> tuple[Counter[str], str]:
     """Return the statistics of a schedule, and the report of its failure if it failed."""
     simulation, report = Simulation(seed, verbose=verbose), ""
-    gc.disable()  # finalizers would run at times that the seed does not decide
+    gc.disable()  # finalizers would run at nondeterministic times
     try:
         with DEFECTS[defect].installed() if defect else contextlib.nullcontext():
             simulation.run()

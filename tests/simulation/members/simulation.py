@@ -55,7 +55,7 @@ class Simulation:
             lease_checkpoint=self.random.random() < 0.3,
             lease_checkpoint_interval_s=1,
             watch_progress_interval_s=0.5,
-            max_learners=5,  # so that a repeated addition is refused as a duplicate
+            max_learners=5,  # so that a repeated addition is rejected as a duplicate
             strict_reconfig_check=False,  # it waits five seconds after each restart
         )
 
@@ -112,7 +112,7 @@ class Simulation:
         return [machine for machine in self.machines if not machine.removed]
 
     def leader(self) -> Machine:
-        """A machine that believes that it leads, or any if there is none."""
+        """Return a machine that believes it is the leader, or any machine if there is none."""
         leaders = [each for each in self.members() if each.member is not None and each.member.replica.is_leader]
         return self.random.choice(leaders or self.members())
 
@@ -149,7 +149,7 @@ class Simulation:
         await fault(self, victim, seconds)
 
     async def _converge(self) -> None:
-        """Without faults, every member must come to serve the same data, and every watcher must receive all of it."""
+        """Without faults, all members must converge on the same data, and every watcher must receive all of it."""
         while True:
             try:
                 self._waiting_for = await self._difference()

@@ -21,8 +21,8 @@ what the core may rely on.
 The rules are those of the Raft paper (election safety, log matching, leader completeness, state machine safety), and:
 
 - Committed entries are on the disks of a quorum, and a commit index never decreases.
-- A read sees everything that was committed before it. No leader answers it that already had a successor then.
+- A read sees everything that was committed before it, and is never served by a leader that had already been replaced.
 - A leader with check-quorum does not remain leader without a quorum.
-- In the end there is a leader that commits a write, which all members apply, and that answers reads. Neither an
-  isolated nor a removed member may depose it.
+- Eventually there is a leader that serves reads and commits a write, which all members apply. Neither an isolated nor a
+  removed member may depose it.
 """

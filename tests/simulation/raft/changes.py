@@ -1,4 +1,4 @@
-"""Random configuration changes: possible and impossible ones."""
+"""Random configuration changes, both valid and invalid."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 MAX_MEMBERS = 6
 """Maximum number of members at a time."""
 
-_MAX_IDS = 10  # ids in one run; a removed id is not used again
+_MAX_IDS = 10  # IDs per run; a removed ID is never reused
 
 
 class Changes:

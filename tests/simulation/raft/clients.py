@@ -1,4 +1,4 @@
-"""Clients that write and read, and remember the responses."""
+"""Clients that write and read, and record the responses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Read:
 
     Attributes:
         index: Last committed index at the time of the request. The read must see it.
-        term: Latest term with a leader at that time. A leader of an earlier term must not answer.
+        term: Latest term with a leader at that time. A leader of an earlier term must not respond.
         member, life: The member that received the request, and its number of starts.
     """
 
@@ -36,7 +36,7 @@ class Clients:
 
     Attributes:
         acknowledged: Data of acknowledged writes, by index.
-        reads: Number of answered reads.
+        reads: Number of completed reads.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -53,7 +53,7 @@ class Clients:
     # --- writes
 
     def write(self) -> None:
-        """Write through every member that takes itself for the leader."""
+        """Write through every member that considers itself the leader."""
         for member in list(self._simulation.members.values()):
             if member.node is not None and member.leading:
                 self.write_at(member)
@@ -84,8 +84,8 @@ class Clients:
     def read_at(self, member: Member) -> None:
         """Read through `member`.
 
-        A leader gets the same token again once the earlier read is answered or cannot be answered any more. Responses
-        that confirmed its leadership then must not confirm it now.
+        A token is reused once the earlier read has completed or can no longer complete. Responses that confirmed
+        leadership then must not confirm it now.
         """
         assert member.node is not None
         rules = self._simulation.rules

@@ -35,7 +35,7 @@ class Ending:
         self._began = simulation.events.now
         self._goal = simulation.rules.top + 1
         self._reads = simulation.clients.reads
-        self._stable: tuple[int, int] | None = None  # leader and term, which must not change any more
+        self._stable: tuple[int, int] | None = None  # leader and term, which must no longer change
         self._isolated: Member | None = None  # the member that is isolated
         self._timeout = simulation.shape.election_tick * TICK
         simulation.network.cut = set()
@@ -68,7 +68,7 @@ class Ending:
         return max(self._simulation.clients.acknowledged, default=0) >= self._goal
 
     def _retire(self) -> None:
-        """Stop removed members for good once they are not needed.
+        """Permanently stop removed members once they are no longer needed.
 
         With check-quorum, a member that does not know of its removal is harmless and may keep running.
         """

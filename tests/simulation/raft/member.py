@@ -23,7 +23,7 @@ _JITTER = 0.1
 
 
 class Member:
-    """The process of a member. It may be down (`node` is None), paused, or stopped for good.
+    """The process of a member. It may be down (`node` is None), paused or permanently stopped.
 
     The simulation reads the core directly, because creating a `Status` would take longer than the step itself.
 
@@ -38,7 +38,7 @@ class Member:
         rate: Relative length of its ticks.
         inside: Whether it has applied a membership that contains it.
         removed: Whether it has applied its own removal.
-        gone: Whether it was stopped for good.
+        gone: Whether it was permanently stopped.
     """
 
     node: RaftNode | None
@@ -104,13 +104,13 @@ class Member:
         self._simulation.crashes += 1
 
     def retire(self) -> None:
-        """Stop the process for good."""
+        """Stop the process permanently."""
         self.gone = True
         if self.node is not None:
             self.crash()
 
     def resume(self, life: int) -> None:
-        """Continue after a pause and process all events that arrived meanwhile."""
+        """Resume after a pause and process the queued events."""
         if life != self.life or not self.paused:
             return
         self.paused = False
@@ -119,7 +119,7 @@ class Member:
             do(argument)
 
     def repair(self) -> None:
-        """End all faults of this member and start it if necessary."""
+        """Clear all faults of this member and start it if necessary."""
         self.calm()
         self.resume(self.life)
         self.start()
@@ -237,14 +237,14 @@ class Member:
             try:
                 self.conf = node.apply_conf_change(ConfChange.decode(entry.data))
             except ChangeRefused:
-                pass  # every member refuses it, because this depends only on the membership
+                pass  # every member rejects it, because this depends only on the membership
             rules.observe(self)
             rules.configured(self, entry.index)
             self._simulation.configured(self)
 
     @property
     def idle_reads(self) -> bool:
-        """Whether no answered read waits to be handed out."""
+        """Whether no completed read is waiting to be returned."""
         return self._current_ready is None and not self.core.read_states
 
     @property

@@ -1,7 +1,7 @@
 """Known defects of Raft implementations, reintroduced one at a time. The cluster simulator must find each of them.
 
-Each defect names the first seed that showed it. A change of the core or the simulator changes the run of a seed, so the
-following seeds are tried, too.
+Each defect lists the first seed that exposed it. Changing the core or the simulator changes what a seed does, so the
+following seeds are tried too.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MUTANTS = Mutants()
 
 
 def seed(first: int, *, core: dict[str, Any] | None = None, **shape: Any) -> Callable[[int], Any]:
-    """Return runs from this seed on. `shape` and `core` override parameters that the defect needs to show."""
+    """Return runs starting at this seed. `shape` and `core` override parameters needed to expose the defect."""
 
     def build(position: int) -> Simulation:
         plain = drawn(first + position)

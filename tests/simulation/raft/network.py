@@ -23,7 +23,7 @@ class Network:
 
     Attributes:
         cut: Broken links as (from, to).
-        calm: Whether there are no more faults. Messages then take the shortest time.
+        calm: Whether faults have stopped. Messages then have minimal latency.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
 """Runs simulated groups: ``python -m tests.simulation.raft --schedules 20000 --jobs 2``.
 
-Each run has one seed. A failure prints the seed, the last events, and the command that repeats the run.
+Each run has one seed. A failure prints the seed, the last events, and a command to reproduce it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.simulation.raft.simulation import STEPS, Simulation
 
 CHUNK: Final = 50  # seeds per job of a worker process
 PRINTED: Final = 3  # failures printed in full
-MAX_FAILURES: Final = 20  # failures after which it stops
+MAX_FAILURES: Final = 20  # stop after this many failures
 _COLLECT_EVERY: Final = 20  # runs between garbage collections
 
 
@@ -57,7 +57,7 @@ def run_one(seed: int, totals: Totals, *, steps: int = STEPS) -> None:
 def run_many(seeds: Iterable[int], *, steps: int = STEPS) -> Totals:
     """Run these seeds in this process."""
     totals = Totals()
-    # A simulation contains many reference cycles. To collect them after each run would take a good part of the time.
+    # A simulation has many reference cycles, and collecting them after every run would be slow.
     was_enabled = gc.isenabled()
     gc.disable()
     try:

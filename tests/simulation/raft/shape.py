@@ -45,8 +45,8 @@ class Shape:
         fault_every, write_every, read_every, change_every, keep_every: Mean time between these events; 0 for never.
         kept: Maximum number of entries that are kept before a snapshot.
         no_snapshot: Probability that a snapshot is unavailable.
-        routed: Whether members treat those outside their configuration as the server does: they send them only
-            responses, and filter their messages.
+        routed: Whether members treat non-members as the server does, sending them only responses and filtering their
+            messages.
         core: Raft settings of all members.
     """
 

@@ -20,7 +20,7 @@ from tests.simulation.raft.rules import Rules
 from tests.simulation.raft.shape import TICK, Shape, drawn
 
 STEPS: Final = 2000
-_GOOD_SHARE: Final = 0.2  # share of the steps that the final phase without faults takes
+_GOOD_SHARE: Final = 0.2  # fraction of the steps spent in the final, fault-free phase
 
 
 class Simulation:
@@ -28,7 +28,7 @@ class Simulation:
 
     Attributes:
         shape: Parameters of the run.
-        events, network, members: The simulated environment. Members are listed by id.
+        events, network, members: The simulated environment. Members are keyed by ID.
         rules, clients: The checks, and the requests with their responses.
     """
 
@@ -98,7 +98,7 @@ class Simulation:
     # --- used by clients and faults
 
     def draw(self, below: int) -> int:
-        """Return a random number of 0..below-1."""
+        """Return a random integer in ``range(below)``."""
         return int(self.chance() * below)
 
     @property
@@ -157,7 +157,7 @@ class Simulation:
         return (member for member in self.members.values() if member.id not in inside and member.node is not None)
 
     def removed_are_dispensable(self) -> bool:
-        """Return whether removed members are not needed any more: a quorum has stored the newest configuration."""
+        """Return whether a quorum has stored the latest configuration, so removed members are no longer needed."""
         conf = self.rules.conf
         return sum(self.members[voter].disk.conf == conf for voter in conf.voters) > len(conf.voters) // 2
 

@@ -12,7 +12,7 @@ from tests.simulation.recipes import proof
 
 MUTANTS = raft_mutants.MUTANTS + raft_group_mutants.MUTANTS
 SEEDS = 100
-NEAR = 300  # seeds tried from the one that is kept on
+NEAR = 300  # number of seeds tried, starting at the recorded one
 
 
 def test_sampled_schedules_keep_every_promise() -> None:

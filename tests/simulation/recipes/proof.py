@@ -1,4 +1,4 @@
-"""How a simulated recipe is proven: sampled schedules, one fault at every position, and bugs that must be found."""
+"""Verifies a simulated recipe with sampled schedules, one fault at every position, and injected bugs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Patch = Callable[[contextlib.ExitStack], None]
 
 
 def sampled(build: Build, seeds: int) -> Totals:
-    """Run that many seeds; every promise is kept and the schedules differ."""
+    """Run the given number of seeds, and check that all invariants hold and the schedules differ."""
     totals = runner.run_many(build, range(seeds))
     assert not totals.failures, f"seed {totals.failures[0][0]}: {totals.failures[0][1]}"
     assert totals.leaked == 0
@@ -27,7 +27,7 @@ def sampled(build: Build, seeds: int) -> Totals:
 
 
 def swept(make: sweep.Make, wanted: Callable[[sweep.Case], bool] = lambda _: True) -> int:
-    """Run one fault at every position that is wanted; returns how many cases there were."""
+    """Inject one fault at every selected position, and return the number of cases."""
     count = 0
     for case, made in sweep.runs(make):
         if not wanted(case):
@@ -44,17 +44,17 @@ def swept(make: sweep.Make, wanted: Callable[[sweep.Case], bool] = lambda _: Tru
 
 @dataclass(frozen=True)
 class Mutant:
-    """A bug that was shipped somewhere, put back by patching the product, and the runs that can show it."""
+    """A real-world bug, injected by patching, and the runs that can expose it."""
 
     name: str
     story: str
-    shows: str  # what the violation must say: a regular expression
+    shows: str  # a regular expression that the violation must match
     apply: Patch
     build: Build
 
 
 class Mutants(list[Mutant]):
-    """The bugs of one recipe, entered by a decorator over the function that puts each back."""
+    """The bugs of one recipe, registered by decorating the function that injects each."""
 
     def enter(self, name: str, story: str, shows: str, build: Build) -> Callable[[Patch], Patch]:
         def add(apply: Patch) -> Patch:
@@ -66,19 +66,19 @@ class Mutants(list[Mutant]):
 
 @contextlib.contextmanager
 def bug(found: Mutant) -> Iterator[None]:
-    """Inside the block the product has this bug."""
+    """Inject this bug for the duration of the block."""
     with contextlib.ExitStack() as stack:
         found.apply(stack)
         yield
 
 
 def swap(stack: contextlib.ExitStack, owner: Any, name: str, new: Any) -> None:
-    """Put `new` in the place of an attribute while the bug is there."""
+    """Replace an attribute with `new` while the bug is active."""
     stack.enter_context(patch.object(owner, name, new))
 
 
 def is_found(found: Mutant, seeds: int) -> None:
-    """Fail if no schedule among `seeds` shows the bug."""
+    """Fail if no schedule among `seeds` exposes the bug."""
     with bug(found):
         for seed in range(seeds):
             try:
@@ -90,6 +90,6 @@ def is_found(found: Mutant, seeds: int) -> None:
 
 
 def is_clean(found: Mutant, seeds: int = 10) -> None:
-    """The same runs without the bug keep every promise."""
+    """Check that the same runs pass without the bug."""
     for seed in range(seeds):
         found.build(seed).run()

@@ -1,4 +1,4 @@
-"""The backend contract over the simulator: what is proven there must hold for the backends that users have."""
+"""The backend contract on the simulator, so that simulation results carry over to the real backends."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STEP_LIMIT = 20_000
 
 
 class SimJob:
-    """A program beside the scenario."""
+    """A coroutine that runs alongside the scenario."""
 
     def __init__(self, bench: SimBench, program: Program) -> None:
         self._bench = bench

@@ -45,7 +45,7 @@ def test_requests() -> None:
 
     made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
     made.run()
-    # A place, and two writes for each run; one look when it begins to lead. Its close revokes the lease.
+    # One claim, two writes per run, and one read on becoming leader. Closing revokes the lease.
     assert len(asked) == 2 * len(made.entered) + 1
     assert len(reads) == 1
 

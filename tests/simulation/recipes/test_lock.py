@@ -11,14 +11,14 @@ from tests.simulation.recipes.simulator.world import SimClient
 
 
 class Crowd(LockScenario):
-    """So many wait for one holder, who lets them all come first; `sent` counts requests by who had it last."""
+    """Several waiters queue behind one holder. `sent` counts the requests by most recent holder."""
 
     step_limit = 100_000
 
     def __init__(self, waiters: int) -> None:
         super().__init__(FirstChoices(), Shape(programs=(0,) * 10, hold=1.0))
         self.sent: Counter[int] = Counter()
-        self.woken: Counter[int] = Counter()  # watchers by the revision that was for them
+        self.woken: Counter[int] = Counter()  # watchers by the revision that woke them
         world, plain = self.world, self.world.net.send
         for number in range(waiters + 1):
             client = world.clients[number % 10]
@@ -46,5 +46,5 @@ def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None
     assert len(crowd.entered) == 1001
     assert len(crowd.woken) == 1000
     assert set(crowd.woken.values()) == {1}
-    # Its delete, and the look of the one it woke.
+    # The holder's delete, and the woken waiter's read.
     assert [crowd.sent[fence] for fence in crowd.entered] == [2] * 1000 + [1]

@@ -1,4 +1,4 @@
-"""The simulator finds bugs that are put into the recipes on purpose, and reports nothing without them."""
+"""The simulator finds bugs injected into the recipes, and reports nothing without them."""
 
 from __future__ import annotations
 

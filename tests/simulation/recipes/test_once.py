@@ -7,7 +7,7 @@ from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
 def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
-    # The answer came when the lease was over, and the body was entered all the same.
+    # Regression: the body was entered although the response arrived after the lease had expired.
     build(320).run()
 
 
@@ -22,5 +22,5 @@ def test_requests() -> None:
 
     made.world.net.send = send  # type: ignore[assignment]  # only counts
     made.run()
-    # A look, the grant of the session, the claim, begun, done, the release.
+    # A read, the session grant, the claim, the start and end records, and the release.
     assert len(sent) == 6

@@ -11,7 +11,7 @@ from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
 def requests(consumers: int, *, pause: float, first: int, last: int) -> float:
-    """Requests of all consumers for each delivery, from one delivery to another of an undisturbed run."""
+    """Return the consumers' total requests per delivery in a fault-free run."""
     shape = Shape(producers=(last + 5,), consumers=(1,) * consumers, pause=pause, work=0.0)
     made = QueueScenario(FirstChoices(), shape)
     world = made.world

@@ -10,7 +10,7 @@ NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
 
 
 def requests_of(made: RWLockScenario) -> int:
-    """How many requests are sent in a run."""
+    """Return the number of requests sent in a run."""
     counted: list[object] = []
     plain = made.world.net.send
 
@@ -24,7 +24,7 @@ def requests_of(made: RWLockScenario) -> int:
 
 
 def test_uncontended_reading_is_two_round_trips() -> None:
-    # The grant of the session, the claim, the release; a writer's body writes.
+    # The session grant, the claim and the release, plus one write for a writer.
     assert requests_of(RWLockScenario(FirstChoices(), Shape(programs=("r",), hold=0.0))) == 3
     assert requests_of(RWLockScenario(FirstChoices(), Shape(programs=("w",), hold=0.0))) == 4
 
@@ -36,11 +36,11 @@ def test_readers_do_not_wait_for_each_other() -> None:
 
 
 def test_a_writer_behind_many_readers_looks_a_few_times() -> None:
-    """It waits for the newest reader; those who left before then cost it nothing."""
+    """The writer waits for the latest reader; readers that left earlier cost nothing."""
     looks = []
     for seed in range(300):
         made = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)
-        # Two grants, a claim and a release each, the writer's write; the rest are looks.
+        # Two grants, a claim and a release each, and the writer's write. The rest are reads.
         extra = requests_of(made) - 2 - 17 * 2 - 1
         if made.wrote == [max(made.entered)]:  # every reader came before it
             looks.append(extra)

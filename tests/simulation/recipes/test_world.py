@@ -1,4 +1,4 @@
-"""The simulator itself: repeatable, and honest about what it counts."""
+"""The simulator itself is deterministic and counts correctly."""
 
 from __future__ import annotations
 

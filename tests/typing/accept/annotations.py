@@ -1,4 +1,4 @@
-"""Types that users write in annotations: of what coord returns, and of what their functions are given."""
+"""Types that users write in annotations, for coord's return values and callback arguments."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def program(client: coord.Client, other: coord.aio.Client) -> None:
 
 
 class Stock:
-    """Keeps what it uses."""
+    """Stores the objects that it uses."""
 
     lock: coord.Lock
     jobs: coord.Queue
@@ -55,7 +55,7 @@ class Stock:
 
 
 class StockOnAsyncio:
-    """The same, by the same names."""
+    """The asyncio equivalent, with the same names."""
 
     lock: coord.aio.Lock
     jobs: coord.aio.Queue

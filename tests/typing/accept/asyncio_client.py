@@ -1,4 +1,4 @@
-"""What users write with the asyncio client."""
+"""Typical usage of the asyncio client."""
 
 from typing import assert_type
 

@@ -1,4 +1,4 @@
-"""What users write with the blocking client."""
+"""Typical usage of the blocking client."""
 
 from collections.abc import Mapping
 from typing import assert_type

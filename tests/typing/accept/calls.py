@@ -1,4 +1,4 @@
-"""Time limits, transactions and module-level functions, for threads and for asyncio."""
+"""Timeouts, transactions and module-level functions, blocking and asyncio."""
 
 from datetime import timedelta
 from typing import assert_type

@@ -1,4 +1,4 @@
-"""Known or likely bugs of elections, put in one at a time. The simulator must find each."""
+"""Known or likely election bugs, injected one at a time. The simulator must find each of them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ TALK = Shape(programs=(1, 1), hold=0.0, proclaims=True)
 
 
 def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = ALL) -> Callable[[Patch], Patch]:
-    """Enter a bug with the shape and the faults of the runs that can show it."""
+    """Register a bug, with the scenarios and faults that can expose it."""
     many = shapes or (Shape(),)
 
     def build(seed: int) -> ElectionScenario:
@@ -49,7 +49,7 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
 
 
 def as_for_locks(stack: contextlib.ExitStack, name: str) -> None:
-    """Put back a bug of the locks, which share the queue."""
+    """Inject a lock bug, since locks and elections share the queue."""
     next(bug for bug in lock_mutants.MUTANTS if bug.name == name).apply(stack)
 
 
@@ -340,7 +340,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 def ignore_compaction(stack: contextlib.ExitStack, follower: type[Mirror[Any]]) -> None:
-    """A follower that was compacted away watches from now on instead of reading again."""
+    """After a compaction, a follower watches from the current revision instead of rereading."""
     plain = follower._step
 
     async def step(self: Any, deadline: float | None) -> Any:

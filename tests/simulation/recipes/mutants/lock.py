@@ -1,6 +1,6 @@
-"""Bugs that locks were shipped with, put back one at a time: the simulator must find each.
+"""Bugs that lock implementations have shipped, injected one at a time. The simulator must find each of them.
 
-Each mutant patches the product's classes while its context is open. Nothing of this is in the product.
+Each mutant patches the production classes while its context is open.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STOPPED = Faults(break_off=0, delay=4, cancel=0, crash=0, close=0, pause=8, cut=
 
 
 def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = ALL) -> Callable[[Patch], Patch]:
-    """Enter a bug with the shape and the faults of the runs that can show it."""
+    """Register a bug, with the scenarios and faults that can expose it."""
     many = shapes or (Shape(),)
 
     def build(seed: int) -> LockScenario:
@@ -47,12 +47,12 @@ def strike(backend: Any, ticket: Ticket) -> None:
 
 
 def oldest(line: WaitQueue) -> Get:
-    """What stands at the head of a queue."""
+    """Return the head of a queue."""
     return Get(line._rules.start, line._rules.end, limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
 
 
 def go_keys(stack: contextlib.ExitStack) -> None:
-    """Keys as Go makes them: one for each lease, so not distinct for two users of one session."""
+    """Use Go's keys: one per lease, so two users of one session collide."""
 
     def new_ticket(
         self: Ledger, session: LeaseSession, name: bytes, *, again: bool = False, holder: object = None

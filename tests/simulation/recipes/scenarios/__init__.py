@@ -1,1 +1,1 @@
-"""What is simulated: one file for each recipe."""
+"""Simulation scenarios, one module per recipe."""

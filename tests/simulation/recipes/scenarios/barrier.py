@@ -2,12 +2,12 @@
 
 The checks:
 
-1. Each round is met by the right number of parties, all of them alive, each with another position. A party whose call
-   reported that it left, or whose key was deleted, is never met.
-2. A round that lost a waiting party is never met, and is broken for all of its parties at once.
-3. The result of each call is what happened to its party.
+1. Each round completes with the right number of parties, all alive and each with a distinct position. A party is never
+   counted if its call reported that it left or its key was deleted.
+2. A round that lost a waiting party never completes, and breaks for all of its parties at once.
+3. The result of each call matches what happened to its party.
 4. The action runs once in each round, while all parties wait.
-5. No client waits in a round that lost a party or has all of them.
+5. No client keeps waiting in a round that is complete or has lost a party.
 6. Every coroutine finishes, and no party's key is left.
 """
 

@@ -1,9 +1,9 @@
-"""The cache in the simulator: some write, some look, and some wait to see what they wrote.
+"""Simulates a cache: clients write, read, and wait to see their own writes.
 
-1. A cache is exactly what was stored at its revision; its revision never goes back; what it tells adds up to it, and so
-   do the differences between any two states that somebody kept.
-2. When nothing is under way any more, every cache that can reach the server is the present.
-3. Who waits for a revision sees all that was written up to it, and nobody waits in vain.
+1. A cache matches the store at its revision, and its revision never decreases. Its reported changes add up to its
+   state, as do the differences between any two snapshots.
+2. Once no request is in flight, every cache that can reach the server is up to date.
+3. A client that waits for a revision sees all writes up to it, and never waits forever.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from tests.simulation.recipes.simulator.world import Program, SimClient, Violati
 START, END = b"c/", b"c0"
 KEYS = (b"c/a", b"c/b", b"c/c", b"other")
 FLASH = b"c/flash"
-LOOK_SECONDS = 0.2  # between the looks of somebody who waits for a revision
+LOOK_SECONDS = 0.2  # polling interval while waiting for a revision
 
 State = dict[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        writers: programs that write and wait to see it, of each client with a cache.
-        writes: how often each does.
-        pause: seconds between them.
-        stranger: a client without a cache writes too.
+        writers: Number of coroutines per caching client that write and wait to see the write.
+        writes: Writes per coroutine.
+        pause: Seconds between writes.
+        stranger: Whether a client without a cache also writes.
     """
 
     writers: tuple[int, ...] = (1,)
@@ -47,7 +47,7 @@ class Shape:
 
 
 class CacheScenario(Scenario):
-    """One run; `entered` has the revisions that somebody waited for and saw."""
+    """One run. `entered` holds the revisions that were successfully awaited."""
 
     step_limit = 8000
 
@@ -73,7 +73,7 @@ class CacheScenario(Scenario):
             client.start(self._write(client, None))
 
     def waits_forever(self, program: Program) -> bool:
-        """Those who follow."""
+        """Followers never finish."""
         return program in self._following.values()
 
     # --- what programs do
@@ -111,7 +111,7 @@ class CacheScenario(Scenario):
             await backend.sleep(until=backend.now() + self.shape.pause)
 
     def _requests(self) -> list[Txn]:
-        """One transaction on one or two keys, or two after which all is as it was."""
+        """Commit one transaction on one or two keys, or two transactions that cancel out."""
         self._number += 1
         number = self._number
         first, second = KEYS[number % 4], KEYS[number * 7 // 4 % 4]
@@ -133,7 +133,7 @@ class CacheScenario(Scenario):
             if mirror.revision < revision:
                 await backend.sleep(until=backend.now() + LOOK_SECONDS)
             if self._following[id(follower)].over:
-                return  # cancelled: there is nobody who could see it
+                return  # cancelled, so no caller could see it
             if backend.now() > until:
                 raise Violation(f"revision {revision} is not seen at {mirror.revision}")
         seen = follower.snapshot
@@ -146,7 +146,7 @@ class CacheScenario(Scenario):
     # --- what must be true
 
     def check(self) -> None:
-        """No cache knows less than it did, whoever asked for more."""
+        """Check that no cache has moved backwards."""
         for _, follower in self._followers:
             known, now = self._known.get(id(follower), 0), follower.revision
             if now < known:
@@ -197,7 +197,7 @@ def _values(seen: RangeSnapshot[KeyValue]) -> State:
 
 
 def build(seed: int) -> CacheScenario:
-    """The cache under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         writers=chance.choice(((1,), (2,), (1, 1))),

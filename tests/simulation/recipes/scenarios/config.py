@@ -1,14 +1,15 @@
-"""A configuration in the simulator: who changes it, who looks, and what must be true whatever happens.
+"""Simulates a configuration with several writers and followers.
 
-1. What is shown is exactly what was stored at its revision, valid, and never half of a change; revisions grow.
-2. When nothing is under way any more, everybody who can reach the server shows the newest valid state, and says so if
-   what is stored is not valid.
-3. No change is lost or made twice: counters add up, a change that was answered was made, one that was refused was not.
-4. The history has every change exactly once, with the state that it made; what strangers wrote is in it before the next
-   change. A rollback makes exactly the state of its revision.
-5. Nothing is left behind: the history has at most `keep` entries.
-6. Who is in a rollout shows what is staged over what is stored, everybody else what is stored. Beginning, changing and
-   aborting a rollout change no field; promoting it makes all of what was staged everybody's in one step.
+1. The visible state is valid, matches the store at its revision, and never includes half of a change. Revisions
+   increase.
+2. Once no request is in flight, every client that can reach the server shows the latest valid state, and reports an
+   error if the stored state is invalid.
+3. No change is lost or applied twice: counters add up, acknowledged changes were applied, and rejected ones were not.
+4. The history contains every change exactly once, with its resulting state. External writes are recorded before the
+   next change. A rollback restores exactly the state of its revision.
+5. The history has at most `keep` entries.
+6. Processes in a rollout see the staged values over the stored ones; others see the stored values. Starting, changing
+   or aborting a rollout changes no field. Promoting it applies all staged values atomically.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ MakeFollower = Callable[[Backend, str], ConfigMirror["Settings"]]
 
 @dataclass(frozen=True)
 class Settings:
-    """What is configured. `twin` is always changed with `count`; a stranger writes `level`, which may not be valid.
+    """The model. `twin` always changes with `count`. An external client writes `level`, which may be invalid.
 
     `flag` and `mark` are rolled out together.
     """
@@ -67,29 +68,29 @@ class Settings:
 
 
 def layers() -> Layers:
-    """The model alone."""
+    """Return just the model."""
     return Layers(Settings, schema_of(Settings), (), lambda _: None)
 
 
 def follower(backend: Backend, side: str) -> ConfigMirror[Settings]:
-    """A follower of the configuration, in a process of this side."""
+    """A follower of the configuration, in a process on the given side of the rollout."""
     return ConfigMirror(backend, KEYS, layers(), Process("m", {"side": side}))
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        writers: clients that count up.
-        changes: how often each does.
-        rollbacks: the first writer goes back to some revision after its changes.
-        rollouts: what one more writer does with a rollout, one after the other.
-        strangers: what others do to `level`, one after the other: a number, or empty to delete it.
-        followers: clients that follow it.
-        keep: entries that the history keeps.
-        hold: seconds between the changes.
-        retrier: seconds that one change may take.
+        writers: Number of clients that increment the count.
+        changes: Changes per writer.
+        rollbacks: Whether the first writer rolls back after its changes.
+        rollouts: The rollout operations that an additional writer performs, in order.
+        strangers: External writes to `level`, in order: a number, or empty to delete it.
+        followers: Number of clients that watch the configuration.
+        keep: Number of history entries to retain.
+        hold: Seconds between changes.
+        retrier: Timeout of a change.
     """
 
     writers: int = 2
@@ -105,16 +106,16 @@ class Shape:
 
 @dataclass(slots=True)
 class Attempt:
-    """One change that somebody asked for."""
+    """A requested change."""
 
-    made: list[int] = field(default_factory=list)  # revisions at which it was
+    made: list[int] = field(default_factory=list)  # revisions at which it was applied
     answer: str = "unknown"
     goal: State | None = None  # of a rollback
     step: str = ""  # of a rollout
 
 
 class ConfigScenario(Scenario):
-    """One run: programs that change it, programs that follow it, and the checks. `entered` has the changes made."""
+    """One run. `entered` holds the applied changes."""
 
     step_limit = 8000
     settle_seconds = 90.0
@@ -131,8 +132,8 @@ class ConfigScenario(Scenario):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._make_follower = make_follower
-        self._past: list[tuple[int, State]] = [(0, {})]  # what was stored, and since which revision
-        self._history: list[HistoryEntry] = []  # all of it, as the commits wrote it
+        self._past: list[tuple[int, State]] = [(0, {})]  # each stored state, and its first revision
+        self._history: list[HistoryEntry] = []  # the full history, as committed
         self._attempts: dict[str, Attempt] = {}
         self._followers: list[tuple[SimClient, ConfigMirror[Settings]]] = []
         self._sides: dict[ConfigMirror[Settings], str] = {}
@@ -196,7 +197,7 @@ class ConfigScenario(Scenario):
                 raise Violation(f"change {name} was answered with revision {written.revision}, made {attempt.made}")
 
     async def _meddle(self, backend: Backend) -> None:
-        """What etcdctl would do; nothing of it is repeated."""
+        """Write as etcdctl would, without retries."""
         for level in self.shape.strangers:
             op: Op = Put(KEYS.field_key("level"), level.encode()) if level else Delete(KEYS.field_key("level"))
             try:
@@ -290,7 +291,7 @@ class ConfigScenario(Scenario):
             raise Violation(f"a view says {seen.error!r} of {self._stored(seen.stored_revision)}")
 
     def _views_are_the_present(self) -> None:
-        """Nothing is under way: whoever waits for a change has missed none."""
+        """Check that no waiting follower has missed a change."""
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
@@ -312,10 +313,10 @@ class ConfigScenario(Scenario):
         return program not in self._ending
 
     def finish(self) -> None:
-        """What was answered was made, the history is what was made, and everybody sees it.
+        """Check that acknowledged changes were applied, recorded in the history, and seen by all followers.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
         for name, attempt in self._attempts.items():
             if attempt.answer == "made" and not attempt.made and attempt.goal is None:
@@ -330,11 +331,11 @@ class ConfigScenario(Scenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """The keys of the history beyond those that it keeps."""
+        """Return the history keys beyond the retention limit."""
         return sorted(self.world.server.keys(KEYS.history))[: -self.shape.keep]
 
     def settled(self) -> bool:
-        """Nothing is under way any more, and every view has caught up."""
+        """Return whether the run is idle and every view has caught up."""
         world, now = self.world, self.world.clock.now()
         if any(message.late or message.write for message in world.net.messages):
             return False
@@ -346,12 +347,12 @@ class ConfigScenario(Scenario):
         return all(KEYS.field_texts(view.snapshot.items.values()) == self._past[-1][1] for view in views)
 
     def left(self) -> str:
-        """What is stored and seen."""
+        """Describe the stored state and the views."""
         return f"stored {self._past[-1]}, views {[v.snapshot for _, v in self._followers]}, {self.world.net.messages}"
 
 
 def _count_up(found: Snapshot) -> State:
-    """What a function of the present state would do; what is there besides need not be valid."""
+    """Mimic an update function that takes the current state. Other fields need not be valid."""
     count = int(found.texts.get("count", "0"))
     return apply_changes(found.texts, {"count": count + 1, "twin": count + 1}, schema_of(Settings))
 
@@ -381,7 +382,7 @@ def _plain(state: State) -> dict[str, str]:
 
 
 def _shown(side: str, state: State) -> State:
-    """What a process of this side has to show."""
+    """Return the state that a process on this side of the rollout must show."""
     if ROLLOUT_PATH not in state:
         return state
     facts = json.loads(state[ROLLOUT_PATH])
@@ -419,7 +420,7 @@ def _parsed(item: KeyValue) -> HistoryEntry:
 
 
 def build(seed: int) -> ConfigScenario:
-    """The configuration under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         writers=chance.choice((1, 2, 2, 3)),

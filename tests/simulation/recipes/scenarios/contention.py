@@ -1,10 +1,10 @@
-"""What all kinds of locks have in common in the simulator: programs take turns at one name, and the checks.
+"""The base scenario for all kinds of locks: coroutines contend for one name.
 
-1. No more guards are provably valid at one instant than may be, and no body is entered while somebody goes first.
-2. A waiter is woken by what it waits for alone, and by one key one at most of those who cannot enter together.
-3. A write that carries ownership is refused when a later owner has written.
-4. When nobody wants the lock any more and the ledgers are empty, no key is left.
-5. Every program ends, and none waits for what already happened.
+1. The number of provably valid guards never exceeds the limit, and no waiter enters out of turn.
+2. A waiter is woken only by the key that it waits for, and one key wakes at most one of a set of conflicting waiters.
+3. A fenced write is rejected once a later owner has written.
+4. Once the lock is idle and the ledgers are empty, no key is left.
+5. Every coroutine finishes, and none waits for something that has already happened.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ class SimGuard(GuardBase):
 
 
 class Contention(Scenario):
-    """One run: programs that take and release something at one name. `entered` has the fences."""
+    """One run of coroutines that acquire and release one name. `entered` holds the fences."""
 
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self._rules = election_rules(NAME)
-        self.guards: dict[bytes, GuardBase] = {}  # entered and not given back
-        self._written: dict[bytes, int] = {}  # newest fence among the writes of each key
+        self.guards: dict[bytes, GuardBase] = {}  # acquired and not yet released
+        self._written: dict[bytes, int] = {}  # highest fence written to each key
         self._woken: tuple[int, bytes] = (0, b"")
-        self._woken_bodies: list[bytes] = []  # the places that were woken by it
+        self._woken_bodies: list[bytes] = []  # the waiters that it woke
         self.world.idle_checks.append(self._check_no_needless_wait)
         self.world.woken_checks.append(self._the_right_ones_are_woken)
         self.world.server.listeners.append(self._writes_grow)
@@ -53,44 +53,44 @@ class Contention(Scenario):
     # --- what a kind of lock says
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """True if these may not own it together; each of them is provably valid."""
+        """Return whether these provably valid guards conflict."""
         return len(owners) > 1
 
     def make_guard(self, backend: Any, place: Any) -> GuardBase:
-        """What `take` gets to make of what was won."""
+        """Return the factory with which `take` creates a guard."""
         return SimGuard(backend, "L", place, None)
 
     def places_of(self, guard: GuardBase) -> dict[bytes, int]:
-        """Its keys, each with its fence."""
+        """Return the guard's keys, each with its fence."""
         return {guard.key: guard.fence}
 
     def lane_of(self, key: bytes) -> QueueRules:
-        """Where this place stands, and who goes first."""
+        """Return the queue that this entry belongs to."""
         return self._rules
 
     def goes_first(self, guard: GuardBase, earlier: Sequence[bytes]) -> bool:
-        """True if one of these keys, which were created earlier and are not leaving, keeps the guard out."""
+        """Return whether any of these earlier, live keys blocks the guard."""
         return bool(earlier)
 
     def overtook(self, guard: GuardBase) -> bool:
-        """True if somebody entered that came later and had to wait for this one."""
+        """Return whether a later waiter entered although it should have waited for this one."""
         return bool(self.entered) and guard.fence <= self.entered[-1]
 
     def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """True if one key that goes may wake the waiters with these places."""
+        """Return whether deleting one key may wake all of these waiters."""
         return len(places) < 2
 
     def marks(self, guard: GuardBase) -> dict[bytes, int]:
-        """What its body writes, which may only grow: below `DATA`."""
+        """Return the values that the body writes under `DATA`, which may only increase."""
         return {DATA: guard.fence}
 
     # --- what programs do
 
     async def take_turns(self, client: SimClient, take: Take, *, cycles: int, hold: float, limit: float | None) -> int:
-        """The program: take it, do something, give it back; returns how often it was had.
+        """Acquire, work and release repeatedly. Return the number of acquisitions.
 
         Raises:
-            Violation: what was given back is said to have been lost, and was not.
+            Violation: If a release wrongly reports that ownership was lost.
         """
         backend, taken = client.backend, 0
         for _ in range(cycles):
@@ -114,7 +114,7 @@ class Contention(Scenario):
         return taken
 
     async def body(self, client: SimClient, guard: GuardBase, hold: float) -> None:
-        """What is done under it: time passes, and something is written."""
+        """Run the critical section: sleep, then write."""
         backend = client.backend
         if hold:
             await backend.sleep(until=backend.now() + hold)
@@ -122,7 +122,7 @@ class Contention(Scenario):
         if not marks:
             return
         try:
-            # Without asking the clock first: the store alone must refuse it if ownership is over.
+            # Skip the clock check: the store alone must reject the write if ownership has ended.
             write = FencedTxnBase(guard).then(*(Put(key, b"%d" % fence) for key, fence in marks.items()))
             answer = await backend.txn(write.op, deadline=backend.now() + 2.0)
         except CoordError:
@@ -138,17 +138,17 @@ class Contention(Scenario):
     # --- what must be true
 
     def enter(self, guard: GuardBase) -> None:
-        """A body is entered.
+        """Record entry into the critical section.
 
         Raises:
-            Violation: it must not be.
+            Violation: If entry is not allowed.
         """
         world, now = self.world, self.world.clock.now()
         if guard.key in self.guards:
             raise Violation(f"{guard!r} entered twice")
         self.guards[guard.key] = guard
         if guard.lease in world.revoked:
-            return  # Its owner cannot know yet; only the store can refuse it.
+            return  # The owner cannot know yet; only the store can reject it.
         if proven_until(guard) <= now:
             raise Violation(f"{guard!r} entered without a live lease")
         self._is_its_turn(guard)
@@ -157,7 +157,7 @@ class Contention(Scenario):
         self.entered.append(guard.fence)
 
     def check(self) -> None:
-        """No more guards are provably valid than may be."""
+        """Check that the number of provably valid guards is within the limit."""
         if len(self.guards) < 2:
             return
         owners = [each for each in self.guards.values() if self.proves(each)]
@@ -165,7 +165,7 @@ class Contention(Scenario):
             raise Violation(f"{'two' if len(owners) == 2 else len(owners)} owners: {owners}")
 
     def proves(self, guard: GuardBase) -> bool:
-        """True if the holder believes in its ownership, rightly as far as it can know."""
+        """Return whether the holder is justified in believing that it owns the lock."""
         given_up = guard._released or guard._loss_cause
         return not given_up and proven_until(guard) > self.world.clock.now() and guard.lease not in self.world.revoked
 
@@ -181,12 +181,12 @@ class Contention(Scenario):
                 raise Violation(f"{guard!r} entered before {earlier!r}")
 
     def _is_leaving(self, key: bytes) -> bool:
-        """A key that a late claim made again: nobody stands there, and its ledger is about to delete it."""
+        """A key recreated by a late claim. It has no waiter, and its ledger is about to delete it."""
         for client in self.world.clients:
             for ticket in client.keeper.tickets:
                 if ticket.key == key:
                     return ticket.owner is TicketOwner.KEEPER
-        return True  # of a process that crashed, or of a lease that is gone
+        return True  # its process crashed, or its lease is gone
 
     def _writes_grow(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
@@ -197,10 +197,10 @@ class Contention(Scenario):
                 self._written[event.item.key] = fence
 
     def _the_right_ones_are_woken(self, client: SimClient, watcher: SimWatcher) -> None:
-        """Of those who still stand in the queue, only those are woken together who can do something about it."""
+        """Waiters still in the queue are woken together only if they can all make progress."""
         handle = [each for each in client.backend.hub.watchers.values() if each.inbox is watcher.inbox]
         if handle[-1] is watcher:
-            return  # its own key: it does not wait for a turn any more
+            return  # its own key: it is no longer waiting for a turn
         if not self.world.server.create_revision(handle[-1].spec.key):
             return
         now = (self.world.server.machine.revision, watcher.spec.key)
@@ -226,17 +226,17 @@ class Contention(Scenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys in the queue; there must be none once a run has settled."""
+        """Return the keys in the queue. There must be none once a run has settled."""
         return self.world.server.keys(NAME + b"/")
 
 
 def stands_in_line(ticket: Any) -> bool:
-    """True if a running call waits for its turn with this ticket."""
+    """Return whether a running call is waiting for its turn with this ticket."""
     return ticket.holder is not None and isinstance(ticket.holder(), Waiter)
 
 
 def proven_until(guard: GuardBase) -> float:
-    """Until when the holder believes in its ownership; asked without changing anything."""
+    """Return the time until which the holder believes that it owns the lock, without side effects."""
     session: Any = guard._ownership.ticket.session
     proven: float = session.proven_until
     return proven

@@ -3,7 +3,7 @@
 The checks:
 
 1. Each admitted group has the right number of members, all of them alive, and none of them has left before.
-2. No client is out before all members of the group have left or lost their lease.
+2. No client finishes leaving before all members of the group have left or lost their lease.
 3. No client waits while there are enough members.
 4. Every coroutine finishes, and no key is left.
 """
@@ -80,7 +80,7 @@ class DoubleBarrierScenario(Scenario):
             except BaseException:
                 await backend.withdraw(member.ticket)
                 raise
-            own = member.ticket.key  # It may still exist: the deletion is repeated until it is acknowledged.
+            own = member.ticket.key  # It may still exist, because the deletion is retried until it is acknowledged.
             inside = [key for key, value in self._stored.items() if value == member.group and key != own]
             if inside:
                 raise Violation(f"{own!r} is out before {inside}")

@@ -1,16 +1,16 @@
-"""Simulates an election: candidates, observers, transfers and reports of the own role.
+"""Simulates an election: candidates, observers, transfers and role transitions.
 
 The checks:
 
-1. At most one leader is proven at any instant. Its key is stored and the first one, and terms grow.
+1. At most one leader is provably valid at any time. Its key is first in the queue, and terms increase.
 2. A proclamation is only stored while the leader's key exists. No deleted key comes back.
-3. An observer reports every leader since its first look, once and in order, exactly as stored. After a compaction it
-   reports those that are left. In the end it knows the current leader.
+3. An observer reports every leader since its first read, once and in order, exactly as stored. After a compaction it
+   reports the remaining ones. Eventually it knows the current leader.
 4. A transfer deletes the old leader's key and makes the target the leader in one revision, or the old leader stays.
    Candidates in front of the target rejoin the queue. No key of a Go client is deleted.
 5. A change of the leader wakes one candidate, apart from those that a transfer moves to the end of the queue.
-6. Every candidate that does not give up leads in the end, and no key is left.
-7. Reports of the own role follow each other correctly, and match the candidate's role.
+6. Every candidate that does not give up eventually leads, and no key is left.
+7. Role transitions are reported in a valid order and match the candidate's role.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ State = tuple[bytes, int, bytes, int] | None  # the leader's key, term, value, a
 
 @dataclass(frozen=True, slots=True)
 class Shape(lock.Shape):
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
         observers: Number of clients that observe the leader.
         proclaims: Each leader proclaims a value at the beginning and at the end of its term.
         transfers: Each leader transfers leadership to the last candidate instead of resigning.
         visitors: Number of Go clients, whose candidates leave after a while.
-        reporters: Number of clients that campaign again and again, and report their role.
+        reporters: Number of clients that campaign repeatedly and report their role.
     """
 
     observers: int = 1
@@ -84,7 +84,7 @@ class ElectionScenario(LockScenario):
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         self._stands: dict[bytes, tuple[int, bytes, int]] = {}  # create revision, value, its revision
-        self._past: list[tuple[int, State]] = [(0, None)]  # each leader, and since which revision it led
+        self._past: list[tuple[int, State]] = [(0, None)]  # each leader, and its first revision
         self._watching: list[tuple[SimClient, Observer]] = []
         self.election = shape
         super().__init__(choices, shape, faults=faults, budget=budget)
@@ -139,7 +139,7 @@ class ElectionScenario(LockScenario):
             await self._pass_on(guard)
 
     async def _say(self, guard: SimLeadership) -> None:
-        """Proclaim a value without checking the guard: the store must refuse it if the term is over."""
+        """Proclaim a value without checking the guard. The store must reject it if the term is over."""
         backend = guard._backend
         try:
             proclamation = FencedTxnBase(guard).put(guard.key, SAID + b"%d" % guard.term, lease=guard.lease)
@@ -159,7 +159,7 @@ class ElectionScenario(LockScenario):
         except (NoCandidate, WaitTimeout, CallTimeout) as stays:
             if guard._suspended or guard._released:
                 raise Violation(f"{guard!r} was given up although {stays!r}") from stays
-            await backend.sleep(until=backend.now() + 1.0)  # it goes on leading
+            await backend.sleep(until=backend.now() + 1.0)  # it remains the leader
         except OutcomeUnknown as unknown:
             if not guard._released:
                 raise Violation(f"{guard!r} goes on although {unknown!r}") from unknown
@@ -265,7 +265,7 @@ class ElectionScenario(LockScenario):
         return found
 
     def _observers_know_the_present(self) -> None:
-        """When nothing is under way, no observer has missed a change."""
+        """Check that no waiting observer has missed a change."""
         now = self.world.clock.now()
         for client, observer in self._watching:
             if client.stopped or client.closing or now < client.cut_until or observer._watch is None:
@@ -310,11 +310,11 @@ class ElectionScenario(LockScenario):
         return program not in self._ending
 
     def finish(self) -> None:
-        """All observers know that nobody leads any more."""
+        """Check that all observers know that there is no leader."""
         self._observers_know_the_present()
 
     def settled(self) -> bool:
-        """Nothing can change any more, and all live observers are up to date."""
+        """Return whether the run is idle and all live observers are up to date."""
         now = self.world.clock.now()
         alive = [each for each in self._watching if not each[0].crashed and not each[0].closing]
         if any(now < client.cut_until for client, _ in alive) or not super().settled():
@@ -328,7 +328,7 @@ def _state(leader: Leader | None) -> State:
 
 
 def build(seed: int) -> ElectionScenario:
-    """The election under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (1, 1), (2, 1), (1, 1, 1, 1), (2, 2))),

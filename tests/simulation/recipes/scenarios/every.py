@@ -1,4 +1,4 @@
-"""Simulates a periodic job: several processes take part, and one runs it at each due time, whatever their clocks show.
+"""Simulates a periodic job: one of several processes runs it at each due time, regardless of clock skew.
 
 The checks:
 
@@ -6,7 +6,7 @@ The checks:
    (`tests.simulation.recipes.scenarios.contention`).
 2. There is at most one run for each due time, and due times grow, however much clocks differ and jump.
 3. By the clock of its leader, a run begins neither before it is due nor after the next one is due.
-4. Only the leader records runs, and no more runs are remembered than configured.
+4. Only the leader records runs, and no more runs are retained than configured.
 5. After the last fault the job runs again, if a process is left. In the end no key of the queue is left.
 """
 
@@ -35,15 +35,15 @@ LENGTH = 25.0
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        skews: Seconds by which each client's wall clock is wrong.
-        jumps: Number of a client, when its wall clock is set, and by how many seconds.
+        skews: The error of each client's wall clock, in seconds.
+        jumps: Clock jumps, as (client, time, seconds).
         lasts: Seconds that a run takes.
-        keep: How many runs are remembered.
+        keep: Number of runs to retain.
         fails: True if runs raise an exception.
-        length: Seconds for which faults happen.
+        length: Duration of the fault phase, in seconds.
         quiet: Seconds after that in which the job must run again, when leases have ended and clocks have caught up.
     """
 
@@ -65,7 +65,7 @@ class EveryScenario(Contention):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._rules = election_rules(every_queue_of(NAME))
-        self._newest = 0  # the newest slot that was begun
+        self._newest = 0  # the latest slot that was started
         self._ran: set[float] = set()
         self._begun_at = 0.0
         self._quiet_until = 0.0
@@ -101,7 +101,7 @@ class EveryScenario(Contention):
             self.enter(guard)
             try:
                 if self.shape.lasts:
-                    # Without the session: a function that blocks goes on when leadership is lost.
+                    # Ignore the session: a blocking function keeps running when leadership is lost.
                     await backend.sleep(until=backend.now() + self.shape.lasts)
             finally:
                 self.guards.pop(guard.key, None)
@@ -141,7 +141,7 @@ class EveryScenario(Contention):
             self._newest, self._begun_at = due, self.world.clock.now()
 
     def check(self) -> None:
-        """There is one run at a time, and not too many are remembered."""
+        """Check that runs do not overlap and that not too many are retained."""
         super().check()
         if len(self.world.server.keys(RUNS)) > self.shape.keep:
             raise Violation(f"more than {self.shape.keep} runs are remembered")
@@ -151,7 +151,7 @@ class EveryScenario(Contention):
         return bool(self.entered) and guard.fence < self.entered[-1]
 
     def waits_forever(self, program: Program) -> bool:
-        """True for all programs but the timer."""
+        """Return True for every coroutine except the timer."""
         return program is not self._timer
 
     def settled(self) -> bool:
@@ -182,7 +182,7 @@ class EveryScenario(Contention):
 
 
 def build(seed: int) -> EveryScenario:
-    """The job under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     clients = chance.choice((1, 2, 2, 3))
     jumps = [(chance.randrange(clients), chance.uniform(1, LENGTH), chance.choice((-20.0, -6.0, 3.0, 40.0)))]

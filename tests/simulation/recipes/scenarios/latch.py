@@ -95,7 +95,7 @@ class LatchScenario(Scenario):
         return self.shape.count if number is None else int(number.value.partition(b" ")[0])
 
     def check(self) -> None:
-        """The count is possible."""
+        """Check that the count is within the possible range."""
         most, least = (max(0, self.shape.count - counted) for counted in (self._done, self._possible))
         if not least <= self._left <= most:
             raise Violation(f"{self._left} are left, and not {least} to {most}")

@@ -1,6 +1,6 @@
-"""The lock in the simulator: one owner at a time, in the order in which they asked.
+"""Simulates a lock: one owner at a time, in request order.
 
-What must be true whatever happens is told in `tests.simulation.recipes.scenarios.contention`.
+The invariants are listed in `tests.simulation.recipes.scenarios.contention`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: programs of each client.
-        cycles: how often each takes the lock.
-        hold: seconds a body lasts.
-        limit: seconds an acquire waits, None for ever, 0 not at all.
+        programs: Number of coroutines per client.
+        cycles: Acquisitions per coroutine.
+        hold: Seconds for which the lock is held.
+        limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
     """
 
     programs: tuple[int, ...] = (1, 1, 1)
@@ -32,7 +32,7 @@ class Shape:
 
 
 class LockScenario(Contention):
-    """One run: programs that take and release one lock."""
+    """One run of coroutines that acquire and release one lock."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -43,13 +43,13 @@ class LockScenario(Contention):
                 client.start(self.contend(client))
 
     async def contend(self, client: SimClient) -> int:
-        """One program: take the lock, write under it, give it back; returns how often it was had."""
+        """Acquire, write and release repeatedly. Return the number of acquisitions."""
         shape, line = self.shape, WaitQueue(client.backend, lock_rules(NAME))
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
 
 def build(seed: int) -> LockScenario:
-    """The lock under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (1, 1), (2, 1), (1, 1, 1, 1), (2,))),

@@ -1,7 +1,7 @@
-"""Several names as one lock in the simulator: sets of names that overlap, wanted in any order, beside plain locks.
+"""Simulates multi-name locks: overlapping sets of names, requested in any order, alongside plain locks.
 
-Beside what `tests.simulation.recipes.scenarios.contention` says of each name: no two owners share a name, all names are
-owned when a body is entered, and nobody waits in a circle.
+The invariants of `tests.simulation.recipes.scenarios.contention` apply to each name. In addition, no two owners share a
+name, all names are owned on entry, and there is no deadlock.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: for each client its programs, each as the names it wants: "ab".
+        programs: Each client's coroutines, given as the names that they lock, such as "ab".
         cycles: how often each takes them.
-        hold: seconds a body lasts.
-        limit: seconds an acquire waits, None for ever, 0 not at all.
-        meddled: somebody deletes by hand what is won already but not entered with.
+        hold: Seconds for which the lock is held.
+        limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
+        meddled: Whether another client deletes a key between acquisition and entry.
     """
 
     programs: tuple[tuple[str, ...], ...] = (("ab",), ("ba",))
@@ -41,12 +41,12 @@ class Shape:
 
 
 class LocksScenario(Contention):
-    """One run: programs that want several names at once."""
+    """One run of coroutines that lock several names at once."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._last: dict[str, int] = {}  # newest fence of each name that was entered with
+        self._last: dict[str, int] = {}  # highest fence entered with, by name
         for programs in shape.programs:
             client = self.world.add_client()
             for names in programs:
@@ -63,7 +63,7 @@ class LocksScenario(Contention):
     async def _meddle(self, client: SimClient) -> None:
         await client.backend.sleep(until=client.backend.now() + 0.5)
         if self.world.net.messages:
-            return  # Somebody may be told that all is won while it is not any more, which nobody can prevent.
+            return  # A caller may see all names as acquired just after one was lost. This is unavoidable.
         entered = {key for guard in self.guards.values() for key in self.places_of(guard)}
         for key in self.world.server.keys(NAME + b"/"):
             if key not in entered:
@@ -71,31 +71,31 @@ class LocksScenario(Contention):
                 return
 
     def make_guard(self, backend: Any, place: Any) -> MultiGuardBase:
-        """One over all names."""
+        """Use one guard for all names."""
         return MultiGuardBase(backend, "L", place)
 
     def places_of(self, guard: GuardBase) -> dict[bytes, int]:
-        """One for each name."""
+        """Return one entry for each name."""
         assert isinstance(guard, MultiGuardBase)
         return {each.ticket.key: each.fence for each in guard._won.values()}
 
     def lane_of(self, key: bytes) -> QueueRules:
-        """That of its name."""
+        """Return the queue for the entry's name."""
         return election_rules(key.rpartition(b"/")[0])
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """No two share a name."""
+        """Return whether two guards share a name."""
         names = [name for guard in owners for name in fences_of(guard)]
         return len(set(names)) < len(names)
 
     def overtook(self, guard: GuardBase) -> bool:
-        """Each name passes on in its order."""
+        """Each name is handed over in its own order."""
         late = any(fence <= self._last.get(name, 0) for name, fence in fences_of(guard).items())
         self._last.update(fences_of(guard))
         return late
 
     def marks(self, guard: GuardBase) -> dict[bytes, int]:
-        """One for each name."""
+        """Return one entry for each name."""
         return {DATA + name.encode(): fence for name, fence in fences_of(guard).items()}
 
 
@@ -106,7 +106,7 @@ def fences_of(guard: GuardBase) -> dict[str, int]:
 
 
 def build(seed: int) -> LocksScenario:
-    """Several names under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(

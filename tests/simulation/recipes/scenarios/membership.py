@@ -2,14 +2,14 @@
 
 The checks:
 
-1. A party shows exactly what was stored at its revision. Revisions grow, and the changes add up to the state.
-2. When nothing is under way any more, every party and monitor that can reach the server is up to date.
+1. A party matches the store at its revision. Revisions increase, and the changes add up to the state.
+2. Once no request is in flight, every party and monitor that can reach the server is up to date.
 3. A member that leaves announces it before its key is deleted. Without that, a key is only deleted with its lease.
    Members that do not leave never announce it.
-4. A monitor that has read only once reports everything that happened, once and in order, with the right LEFT and
-   VANISHED. One that had to read again reports the difference, with MISSED for members whose end it did not see.
-5. All members of a mass expiry have vanished and are not there.
-6. A program that waits for a number of members returns when there are enough, with exactly those.
+4. A monitor that has read only once reports every event, once and in order, with the correct LEFT and VANISHED. One
+   that had to reread reports the difference, with MISSED for members whose departure it did not see.
+5. All members reported in a mass expiry have vanished and are absent.
+6. A wait for a number of members returns once there are enough, with exactly those members.
 7. A membership that was confirmed is stored. After every fault it comes back with its latest metadata.
 """
 
@@ -49,19 +49,19 @@ State = dict[bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        joining: Number of programs of each client that joins. Each is a member.
+        joining: Number of coroutines per joining client. Each is a member.
         monitors: Number of clients with a monitor.
         parties: Number of clients with an open party.
-        waits: Number of members that a program waits for, 0 for no such program.
-        cycles: How many times each program joins and leaves.
+        waits: Number of members that a coroutine waits for, or 0 for no such coroutine.
+        cycles: How many times each coroutine joins and leaves.
         hold: Seconds between two updates.
         updates: How many times each member updates its metadata.
         stays: True if the members do not leave after the last cycle.
-        forgets: Step at which the monitors are cut off and the server restarts. Before they come back it has compacted
-            what happened in the meantime. 0 for never.
+        forgets: Step at which the monitors are partitioned and the server restarts, or 0 for never. The server compacts
+            the missed events before they reconnect.
     """
 
     joining: tuple[int, ...] = (1, 1)
@@ -81,7 +81,7 @@ class SimMonitor(MonitorMirror):
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend, PARTY, MassExpiryDetector(0.5, minimum=1))
         self.reads = 0
-        self.began = 0  # the revision that it read first
+        self.began = 0  # the revision of its first read
 
     async def read(self, deadline: float | None) -> list[MonitorEvent]:
         """Read everything."""
@@ -92,9 +92,9 @@ class SimMonitor(MonitorMirror):
 
 
 class MembershipScenario(KeptScenario):
-    """One run: programs that join and leave, programs that follow them, and the checks.
+    """One run of coroutines that join and leave, and others that watch them.
 
-    `entered` has the keys, each time a membership settled.
+    `entered` holds a key for each time that a membership settled.
     """
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
@@ -103,11 +103,11 @@ class MembershipScenario(KeptScenario):
         self.vanished = 0
         self.masses = 0
         self.missed = 0
-        self._past: list[tuple[int, State]] = [(0, {})]  # who was to be seen, and since which revision
+        self._past: list[tuple[int, State]] = [(0, {})]  # visible members, and their first revision
         self._happened: list[tuple[int, MonitorEventKind, bytes]] = []
         self._items: dict[bytes, KeyValue] = {}
-        self._suspects: list[KeyValue] = []  # deleted without a goodbye: their lease must be gone
-        self._left: set[tuple[bytes, str]] = set()  # by programs: key and cycle
+        self._suspects: list[KeyValue] = []  # deleted unannounced, so their lease must be gone
+        self._left: set[tuple[bytes, str]] = set()  # key and cycle, by coroutine
         self._kept: dict[bytes, tuple[SimClient, AsyncMembership]] = {}  # the newest membership of each key
         self._parties: list[tuple[SimClient, PartyMirrorBase[PartyChange]]] = []
         self._monitors: list[tuple[SimClient, SimMonitor]] = []
@@ -267,7 +267,7 @@ class MembershipScenario(KeptScenario):
 
     def _is_whole(self, monitor: SimMonitor, heard: list[tuple[int, MonitorEventKind, bytes]]) -> None:
         if monitor.reads > 1:
-            return  # what the store has forgotten nobody can tell
+            return  # compacted events cannot be reported
         happened = [each for each in self._happened if monitor.began < each[0] <= monitor.snapshot.revision]
         if sorted(heard, key=_place) != sorted(happened, key=_place) or heard != sorted(
             heard, key=lambda each: each[0]
@@ -287,7 +287,7 @@ class MembershipScenario(KeptScenario):
         return [*self._parties, *self._monitors]
 
     def _all_is_seen(self) -> None:
-        """Nothing is under way: whoever waits for a change has missed none."""
+        """Check that no waiting follower has missed a change."""
         for client, follower in self._views():
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
@@ -301,18 +301,18 @@ class MembershipScenario(KeptScenario):
             return  # lost again since
         self.entered.append(key)
         if lease in self.world.revoked or declared._declaration.may_be_overwritten:
-            return  # cannot be known yet, or is put once more when nothing can come late any more
+            return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
             raise Violation(f"{key!r} is settled and not stored")
 
     # --- running
 
     def waits_forever(self, program: Program) -> bool:
-        """All but those who join do."""
+        """Return True for every coroutine that does not join."""
         return program not in self._ending
 
     def check(self) -> None:
-        """A key that went without a goodbye went with its lease."""
+        """Check that any key deleted without announcement lost its lease."""
         self._forget()
         suspects, self._suspects = self._suspects, []
         for item in suspects:
@@ -332,10 +332,10 @@ class MembershipScenario(KeptScenario):
             world.server.compact()
 
     def finish(self) -> None:
-        """Who joined is stored, and seen by everybody; who waited for them has them.
+        """Check that all members are stored and visible everywhere, and that waits for them have returned.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
         if self._now_stored != self._expected():
             raise Violation(f"stored is {self._now_stored}, joined are {self._expected()}")
@@ -353,11 +353,11 @@ class MembershipScenario(KeptScenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys of who is no member any more; there must be none once a run has settled."""
+        """Return the keys of former members. There must be none once a run has settled."""
         return sorted(self._items.keys() - self._expected().keys())
 
     def up_to_date(self, alive: list[SimClient]) -> bool:
-        """Every party and monitor is the present, and who waits has looked."""
+        """Return whether every party, monitor and waiter is up to date."""
         views = [view for client, view in self._views() if client in alive]
         return all(_values(view.snapshot) == self._now_stored for view in views) and not (
             len(self._now_stored) >= self.shape.waits and any(program.client in alive for program in self._waiting)
@@ -382,7 +382,7 @@ def _values(known: Any) -> State:
 
 
 def build(seed: int) -> MembershipScenario:
-    """A party under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         joining=chance.choice(((1, 1), (2, 1), (1,), (1, 1, 1))),

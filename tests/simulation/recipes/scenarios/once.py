@@ -1,15 +1,15 @@
-"""Simulates a job that is run once: several programs want it done, and one at a time runs it.
+"""Simulates a run-once job: several coroutines request it, and one at a time runs it.
 
 The checks:
 
 1. No two runs are owned at the same time, and each owner has waited for its turn
    (`tests.simulation.recipes.scenarios.contention`).
-2. After the job was recorded as done, nothing is recorded any more, so it does not begin again.
-3. Only the owner records: the beginning before the job runs, and the end after it has returned.
-4. The job does not begin more often than `tries` allows, including runs without a recorded end.
+2. Once the job is recorded as done, nothing else is recorded and it never starts again.
+3. Only the owner writes records: the start before the job runs, and the end after it returns.
+4. The job starts at most `tries` times, including runs without a recorded end.
 5. Results match the store: a call that reports the job as done finds it recorded, and a call that raises `OnceFailed`
    finds no try left.
-6. Every program ends, and no key of the queue is left.
+6. Every coroutine finishes, and no queue key is left.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ BY = b'{"host":"h","pid":1}'
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: Number of programs of each client.
+        programs: Number of coroutines per client.
         hold: Seconds that the job takes.
         failures: How many runs raise an exception.
-        tries: How many times the job may begin, None for no limit.
+        tries: Maximum number of starts, or None for no limit.
         limit: Seconds to wait for the job, None for no limit, 0 to not wait.
     """
 
@@ -166,7 +166,7 @@ class OnceScenario(Contention):
 
 
 def build(seed: int) -> OnceScenario:
-    """The job under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (1, 1), (2, 1), (1, 1, 1, 1), (2,))),

@@ -1,13 +1,13 @@
-"""Simulates a partitioner: members join, leave, die and are cut off, and the shards change their owners.
+"""Simulates a partitioner: members join, leave, die and are cut off, and shards move between them.
 
 The checks:
 
 1. Each shard has at most one owner, in the store and as far as any member knows.
-2. Nobody gets a shard while the previous owner still finishes its work within the grace period.
-3. Nobody owns a shard of one number of shards while somebody owns or finishes a shard of another number.
-4. In the end, all remaining members with the valid number of shards have a share, shares differ by at most one shard,
-   and each member's view matches the store.
-5. Every program ends, and members that left or died leave no key.
+2. No member gets a shard while the previous owner is still finishing its work within the grace period.
+3. Shards from different shard counts are never owned or being finished at the same time.
+4. Eventually all remaining members with the current shard count have a share, shares differ by at most one shard, and
+   each member's view matches the store.
+5. Every coroutine finishes, and members that left or died leave no key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ NAME = "P"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
         stays: Seconds after which each member leaves, None if it stays.
@@ -44,7 +44,7 @@ class Shape:
         shards: Number of shards.
         counts: Number of shards for each member, if they differ, as during a deployment that changes it.
         finish: Seconds that `on_release` takes, None if there is none.
-        grace: Seconds that it may take.
+        grace: Grace period for `on_release`, in seconds.
         lasts: Seconds for which faults may happen.
     """
 
@@ -114,7 +114,7 @@ class PartitionerScenario(Scenario):
         return shard
 
     def _believed(self) -> list[Shard]:
-        """The shards that members believe to own, without those of revoked leases: that cannot be known yet."""
+        """Return the shards that members believe they own, except on revoked leases, which they cannot detect yet."""
         self._guards = [each for each in self._guards if each.state is not LeaseState.LOST]
         return [each for each in self._guards if each.lease not in self.world.revoked]
 
@@ -155,7 +155,7 @@ class PartitionerScenario(Scenario):
             self._broken = f"{set(self._owners.values())} have two owners for some work"
 
     def check(self) -> None:
-        """No shard has two owners, neither in the store nor as far as members know."""
+        """Check that no shard has two owners, either in the store or in the members' views."""
         if self._broken:
             raise Violation(self._broken)
         owned = self._believed()
@@ -201,13 +201,13 @@ class PartitionerScenario(Scenario):
 
 
 def _overlap(one: Shard, other: Shard) -> bool:
-    """True if some work is in both shards: they have one number, or the work is divided in another way."""
+    """Return whether two shards overlap: they have the same number, or belong to different shard counts."""
     first, second = (shard.key.split(b"/")[-3] for shard in (one, other))
     return first != second or one.number == other.number
 
 
 def build(seed: int) -> PartitionerScenario:
-    """The partitioner under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     count = chance.choice((2, 2, 3, 3))
     shards = chance.choice((1, 3, 5))

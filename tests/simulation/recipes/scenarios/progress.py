@@ -1,12 +1,12 @@
-"""Progress in the simulator: who reports, who follows, and what must be true whatever happens.
+"""Simulates progress reporting with several workers and followers.
 
-1. What a follower shows at a revision is what the keys said then; what it shows adds up to it whenever it looks.
-2. FINISHED and FAILED are shown only of a worker that said so; VANISHED only of one whose key went with its lease.
-3. When a worker was told that its end is written, it is in the store and whoever looks later sees it.
-4. Who has ended is never shown as running again, whatever arrives late; a part that another worker began again shows
-   that one.
-5. When nothing is under way any more, every follower that can reach the server shows the newest reports.
-6. No key of a worker that ended or died stays on a lease.
+1. A follower matches the store at its revision, and its reported changes add up to that state.
+2. FINISHED and FAILED appear only if the worker reported them, and VANISHED only if its key expired with its lease.
+3. Once a worker's final state is acknowledged, it is stored and visible to all later reads.
+4. A worker that has ended never appears as running again, despite late requests. A part restarted by another worker
+   shows the new worker.
+5. Once no request is in flight, every follower that can reach the server shows the latest reports.
+6. A worker that ended or died leaves no leased key.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ TOTAL: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        workers: programs of each client that works; each has a part.
-        reports: how often each reports.
-        pause: seconds between two reports.
-        turns: how often each works on its part.
-        shared: the first programs of all clients have the same part.
-        followers: clients that follow.
-        stays: the last turn does not end.
+        workers: Number of coroutines per working client. Each has one part.
+        reports: Reports per worker.
+        pause: Seconds between reports.
+        turns: How many times each worker runs its part.
+        shared: Whether the first coroutines of all clients share one part.
+        followers: Number of watching clients.
+        stays: Whether the last turn runs forever.
     """
 
     workers: tuple[int, ...] = (1, 1)
@@ -62,17 +62,17 @@ class Shape:
 
 
 class ProgressScenario(KeptScenario):
-    """One run: workers that report and end, programs that follow them, and the checks. `entered` has written ends."""
+    """One run of workers and followers. `entered` holds the final states that were written."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.vanished = 0
         self._said: dict[str, ProgressPart] = {}  # how workers ended, by run
-        self._written: list[ProgressPart] = []  # of those that were told so
+        self._written: list[ProgressPart] = []  # only the acknowledged ones
         self._workers: list[tuple[SimClient, AsyncReporter]] = []
         self._items: dict[bytes, KeyValue] = {}
-        self._went: set[tuple[int, bytes]] = set()  # keys that went without an end, and at which revision
+        self._went: set[tuple[int, bytes]] = set()  # keys deleted without a final state, and the revision
         self._suspects: list[KeyValue] = []
         self._mirrors: list[tuple[SimClient, Mirror[ProgressStatus], StatusMirror]] = []
         self.world.server.listeners.append(self._remember)
@@ -185,7 +185,7 @@ class ProgressScenario(KeptScenario):
         return {part.name: part for part in mirror.status.parts}
 
     def _all_is_shown(self) -> None:
-        """Nothing is under way: whoever waits for a change has missed none."""
+        """Check that no waiting follower has missed a change."""
         there = self._shown_by(self._items)
         for client, follower, mirror in self._mirrors:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
@@ -194,7 +194,7 @@ class ProgressScenario(KeptScenario):
                 raise Violation(f"a follower waits at {mirror.status}, stored is {there}")
 
     def _is_shown(self, mirror: StatusMirror, there: dict[str, ProgressPart]) -> bool:
-        """What is there is shown; of others only how they went."""
+        """Stored workers must be shown. For the others, only the outcome is shown."""
         shown = {part.name: part for part in mirror.status.parts}
         return all(
             shown.get(name) == part or shown[name].run > part.run if name in shown else False
@@ -208,7 +208,7 @@ class ProgressScenario(KeptScenario):
         return program not in self._working
 
     def check(self) -> None:
-        """A key that went without an end went with its lease, or its worker was cancelled before it could begin."""
+        """A key deleted without a final state must have lost its lease, or its worker was cancelled before starting."""
         suspects, self._suspects = self._suspects, []
         for item in suspects:
             part = parse_part(KEYS, item)
@@ -220,10 +220,10 @@ class ProgressScenario(KeptScenario):
         return {worker.part.run.id for _, worker in self._workers if worker._closed and worker.part.state not in ENDED}
 
     def finish(self) -> None:
-        """Every end that was said to be written is there, and every follower shows the newest reports.
+        """Check that every acknowledged final state is stored, and every follower shows the latest reports.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
         self._all_is_shown()
         for part in self._written:
@@ -239,7 +239,7 @@ class ProgressScenario(KeptScenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys on leases of those who ended or died."""
+        """Return the leased keys of workers that ended or died."""
         alive = {
             worker.part.key
             for client, worker in self._workers
@@ -248,13 +248,13 @@ class ProgressScenario(KeptScenario):
         return sorted(key for key in self._items if key.startswith(KEYS.live_start) and key not in alive)
 
     def up_to_date(self, alive: list[SimClient]) -> bool:
-        """Every follower shows what is there."""
+        """Return whether every follower matches the store."""
         there = self._shown_by(self._items)
         return all(self._is_shown(mirror, there) for client, _, mirror in self._mirrors if client in alive)
 
 
 def build(seed: int) -> ProgressScenario:
-    """A job under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         workers=chance.choice(((1, 1), (2,), (1,), (1, 1, 1))),

@@ -86,7 +86,7 @@ class Shape:
 
 
 class QueueScenario(Scenario):
-    """One run. `entered` holds the id of each delivered job."""
+    """One run. `entered` holds the ID of each delivered job."""
 
     step_limit = 12_000
     settle_seconds = 90.0
@@ -106,7 +106,7 @@ class QueueScenario(Scenario):
         self.model = QueueModel(self.keys.root, rules, self.world.clock.now)
         self.held: list[JobBase] = []  # delivered and not yet settled
         self.acking: set[str] = set()  # jobs that were acknowledged or discarded
-        self.stored: dict[bytes, str] = {}  # the ids that put returned
+        self.stored: dict[bytes, str] = {}  # the IDs that put returned
         self._head = QueueHead(self.keys, shape.gate)
         self._head.page_size, self._head.candidates, self._head.batch_size = shape.page, shape.chain, shape.batch
         self._skews: dict[int, float] = {}

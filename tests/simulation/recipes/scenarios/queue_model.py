@@ -76,7 +76,7 @@ class QueueModel:
         self._met = False  # since the gate closed
         self.jobs: dict[str, JobModel] = {}
         self.values: dict[bytes, str] = {}
-        self.takers: dict[str, str] = {}  # job ids by claim
+        self.takers: dict[str, str] = {}  # job IDs by claim
         self.deliveries: list[str] = []
 
     def standing(self, place: str) -> list[str]:

@@ -1,13 +1,13 @@
-"""The registry in the simulator: registrations, views, and what must hold whatever happens.
+"""Simulates the registry with several registrations and views.
 
-1. A view is exactly what was stored at its revision. Revisions grow, and the reported changes add up to the view.
-2. When nothing is in progress any more, every view that can reach the server shows the present state.
+1. A view matches the store at its revision. Revisions increase, and the reported changes add up to the view.
+2. Once no request is in flight, every view that can reach the server is up to date.
 3. A settled registration is stored, and comes back after every fault with its newest value.
 4. A closed registration leaves no key behind, even if requests arrive late.
 5. The keys of a dead process expire with its lease.
 6. Panic mode never retains an instance that was closed, and only retains instances that vanished.
-7. An instance with a health check is UP exactly if a check has passed and too few in a row have failed since. A check
-   that fails or hangs deletes no key, except in Go's layout.
+7. An instance with a health check is UP if and only if a check has passed and the failure threshold has not been
+   reached since. A check that fails or hangs deletes no key, except in Go's layout.
 8. A view that started with an old state file shows no instance of the file after its first read, unless it is stored.
 """
 
@@ -38,18 +38,18 @@ from tests.simulation.recipes.simulator.world import Faults, Program, SimClient,
 
 SERVICE = "s"
 FAILURES = 2
-CHANGING = 4  # checks of a registration before the result stays the same
+CHANGING = 4  # number of checks after which a registration's result is fixed
 SLACK = 1.0  # seconds by which an expiry may be late, because other events happen at the same time
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        servers: Number of programs of each registering client. Each program has its own instance.
-        followers: Number of clients that follow the service.
-        cycles: How often each program registers and closes its instance.
+        servers: Number of coroutines per registering client. Each has its own instance.
+        followers: Number of clients that watch the service.
+        cycles: How many times each coroutine registers and closes its instance.
         hold: Seconds between updates.
         updates: Number of updates of each registration.
         stays: The last registration is not closed.
@@ -86,7 +86,7 @@ class CountingFollower(InstanceMirror):
 
 
 class SimHealthChecker(HealthChecker):
-    """Checks that pass, fail or hang at random, and always have the same result in the end."""
+    """Checks that pass, fail or hang at random, and eventually settle on one result."""
 
     def __init__(self, check: Check, label: str) -> None:
         super().__init__(check, label)
@@ -96,7 +96,7 @@ class SimHealthChecker(HealthChecker):
 
     @property
     def ended(self) -> bool:
-        """True if the result does not change any more."""
+        """Whether the result has settled."""
         return self._stopped or len(self.results) >= CHANGING + FAILURES
 
     @property
@@ -127,7 +127,7 @@ class SimRegistration(AsyncRegistration):
 
 
 class RegistryScenario(KeptScenario):
-    """One run: programs that register and close instances, and programs that follow them.
+    """One run of coroutines that register and close instances, and others that watch them.
 
     `entered` has a key for each time that a registration settled.
     """
@@ -150,7 +150,7 @@ class RegistryScenario(KeptScenario):
         self._closed_at: list[tuple[int, frozenset[bytes]]] = [(0, frozenset())]  # closed instances by revision
         self.closes = 0
         self.panics = 0  # how often a view retained instances
-        self._past: list[tuple[int, State]] = [(0, {})]  # what was registered, and since which revision
+        self._past: list[tuple[int, State]] = [(0, {})]  # registrations, and their first revision
         self._kept: dict[bytes, tuple[SimClient, SimRegistration]] = {}  # the newest registration of each key
         self._followers: list[tuple[SimClient, CountingFollower]] = []
         self._gone_by: dict[int, float] = {}  # when the keys of a dead client must be gone
@@ -271,14 +271,14 @@ class RegistryScenario(KeptScenario):
     def _retains_only_vanished(self, follower: CountingFollower) -> None:
         retained = follower.retained
         self.panics += bool(retained)
-        # Nobody can tell from a list why somebody is not in it.
+        # A listing does not reveal why an instance is missing.
         gone = self._closed_before(follower.snapshot.revision) if follower.reads == 1 else frozenset()
         wrong = [key for key in retained if key in follower.snapshot or key in gone or key == self._gone.key]
         if wrong:
             raise Violation(f"a view keeps {wrong}, which did not vanish")
 
     def _views_are_the_present(self) -> None:
-        """Nothing is under way: whoever waits for a change has missed none."""
+        """Check that no waiting follower has missed a change."""
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
@@ -295,7 +295,7 @@ class RegistryScenario(KeptScenario):
             return  # lost again since
         self.entered.append(key)
         if lease in self.world.revoked or declaration.may_be_overwritten:
-            return  # cannot be known yet, or is put once more when nothing can come late any more
+            return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
             raise Violation(f"{key!r} is settled and not stored")
 
@@ -330,16 +330,16 @@ class RegistryScenario(KeptScenario):
         return program not in self._serving
 
     def check(self) -> None:
-        """Keys of the dead go in time, and instances are as healthy as they were found."""
+        """Check that dead clients' keys expire in time, and that instance health matches the check results."""
         self._the_dead_leave()
         if self.shape.checks:
             self._is_as_healthy_as_checked()
 
     def finish(self) -> None:
-        """What is registered is stored, and seen by everybody.
+        """Check that every registration is stored and visible in all views.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
         if self._now_stored != self._expected():
             raise Violation(f"stored is {self._now_stored}, registered {self._expected()}")
@@ -351,7 +351,7 @@ class RegistryScenario(KeptScenario):
                 raise Violation(f"{registration.instance} has the check results {checker.results}")
 
     def _checked(self) -> list[tuple[SimRegistration, SimHealthChecker]]:
-        """Registrations of living processes whose checks go on."""
+        """Return the registrations of live processes whose checks are still running."""
         return [
             (registration, registration._checker)
             for client, registration in self._kept.values()
@@ -369,20 +369,20 @@ class RegistryScenario(KeptScenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys of what is not registered any more; there must be none once a run has settled."""
+        """Return the keys of closed registrations. There must be none once a run has settled."""
         return sorted(self._now_stored.keys() - self._expected().keys())
 
     def settled(self) -> bool:
-        """Nothing can change any more, renewals apart."""
+        """Return whether the run is idle, apart from renewals."""
         return all(checker.ended for _, checker in self._checked()) and super().settled()
 
     def up_to_date(self, alive: list[SimClient]) -> bool:
-        """Every view is the present."""
+        """Return whether every view is up to date."""
         views = [follower for client, follower in self._followers if client in alive]
         return all(_values(view.snapshot) == self._now_stored for view in views)
 
     def left(self) -> str:
-        """What is stored, registered and seen."""
+        """Describe the store, the registrations and the views."""
         views = [follower.snapshot for _, follower in self._followers]
         return f"stored {self._now_stored}, registered {self._expected()}, views {views}, {self.world.net.messages}"
 
@@ -396,7 +396,7 @@ def _values(known: Any) -> State:
 
 
 def build(seed: int) -> RegistryScenario:
-    """The registry under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         servers=chance.choice(((1, 1), (2, 1), (1,), (1, 1, 1))),

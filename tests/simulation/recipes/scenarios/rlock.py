@@ -1,7 +1,7 @@
-"""The re-entrant lock in the simulator: an owner enters again what it holds, and others wait until it has left it all.
+"""Simulates a reentrant lock: an owner reacquires it, and others wait until it is fully released.
 
-Beside what `tests.simulation.recipes.scenarios.contention` says: an owner that holds it never waits for itself, and
-what it holds is there until its last guard is given back, in whatever order they are.
+In addition to the invariants of `tests.simulation.recipes.scenarios.contention`, an owner never waits for itself, and
+the lock is held until its last guard is released, in any order.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient, Violatio
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: owners of each client.
-        cycles: how often each takes the lock.
-        hold: seconds that each of three bodies lasts, the middle one of which holds it twice.
-        limit: seconds an acquire waits, None for ever, 0 not at all.
-        inner_first: the inner guard is given back first, as blocks do; else the outer one.
+        programs: Number of owners per client.
+        cycles: Acquisitions per coroutine.
+        hold: Seconds for each of three phases. The lock is held twice in the middle one.
+        limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
+        inner_first: Whether the inner guard is released first, as with nested blocks.
     """
 
     programs: tuple[int, ...] = (1, 1)
@@ -48,7 +48,7 @@ class SimReentrant(ReentrantBase):
 
 
 class RLockScenario(Contention):
-    """One run: owners that take the lock twice."""
+    """One run of owners that acquire the lock twice."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -85,7 +85,7 @@ class RLockScenario(Contention):
         try:
             hold = holds.find((NAME, owner))
         except LockLost:
-            return  # It may not enter again what it lost.
+            return  # A lost lock must not be reentered.
         if hold is None:
             raise Violation(f"{outer!r} is not known to its owner")
         if hold is not outer._hold:
@@ -106,7 +106,7 @@ class RLockScenario(Contention):
 
 
 def build(seed: int) -> RLockScenario:
-    """The lock under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1), (2,), (2, 1), (1, 1, 1))),

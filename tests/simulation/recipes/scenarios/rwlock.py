@@ -1,7 +1,7 @@
-"""The read/write lock in the simulator: readers together, a writer alone, in the order in which they asked.
+"""Simulates a read/write lock: shared readers and exclusive writers, in request order.
 
-Beside what `tests.simulation.recipes.scenarios.contention` says: a writer enters before every reader that came later,
-and a reader as soon as no earlier writer is left, whatever comes later; so neither starves.
+In addition to the invariants of `tests.simulation.recipes.scenarios.contention`, a writer enters before all later
+readers, and a reader enters as soon as no earlier writer is left. Neither can starve.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ WRITERS = writers_of(NAME) + b"/"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: for each client its programs, "r" for a reader and "w" for a writer.
-        cycles: how often each takes the lock.
-        hold: seconds a body lasts.
-        limit: seconds an acquire waits, None for ever, 0 not at all.
+        programs: Each client's coroutines: "r" for a reader and "w" for a writer.
+        cycles: Acquisitions per coroutine.
+        hold: Seconds for which the lock is held.
+        limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
     """
 
     programs: tuple[str, ...] = ("r", "w", "r")
@@ -39,7 +39,7 @@ class Shape:
 
 
 class RWLockScenario(Contention):
-    """One run: programs that read and write under one lock."""
+    """One run of coroutines that read and write under one lock."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -55,15 +55,15 @@ class RWLockScenario(Contention):
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def lane_of(self, key: bytes) -> QueueRules:
-        """A reader's or a writer's."""
+        """Return the reader queue or the writer queue."""
         return WRITES if is_writer(key) else READS
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """A writer is alone."""
+        """A writer excludes all other holders."""
         return any(is_writer(guard.key) for guard in owners)
 
     def overtook(self, guard: GuardBase) -> bool:
-        """A reader waits for earlier writers, a writer for everybody."""
+        """A reader waits for earlier writers, and a writer for all earlier entries."""
         waits_for = self.entered if is_writer(guard.key) else self.wrote
         late = bool(waits_for) and guard.fence <= max(waits_for)
         if is_writer(guard.key):
@@ -71,7 +71,7 @@ class RWLockScenario(Contention):
         return late
 
     def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """A writer that goes wakes the readers behind it, or the next writer."""
+        """A departing writer wakes the readers behind it, or the next writer."""
         return len(places) < 2 or not any(is_writer(key) for key in places)
 
     def marks(self, guard: GuardBase) -> dict[bytes, int]:
@@ -80,17 +80,17 @@ class RWLockScenario(Contention):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Places of readers and writers."""
+        """Return the keys of readers and writers."""
         return self.world.server.keys(both_of(NAME))
 
 
 def is_writer(key: bytes) -> bool:
-    """True for a writer's place."""
+    """Return whether the key belongs to a writer."""
     return key.startswith(WRITERS)
 
 
 def build(seed: int) -> RWLockScenario:
-    """The lock under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(

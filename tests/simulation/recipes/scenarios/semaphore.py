@@ -1,7 +1,7 @@
-"""The semaphore in the simulator: so many at once, in the order in which they asked, while the number is changed.
+"""Simulates a semaphore: a limited number of holders, in request order, while the limit changes.
 
-Beside what `tests.simulation.recipes.scenarios.contention` says: nobody waits while a permit is free, and a release
-wakes one waiter at most that has reason to look (more only after the number was lowered).
+In addition to the invariants of `tests.simulation.recipes.scenarios.contention`, no client waits while a permit is
+free, and a release wakes at most one waiter that needs to check, unless the limit was lowered.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ COUNT = permit_count_of(NAME)
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: programs of each client.
-        permits: how many there are.
-        resized: how many there are later; 0 to leave them.
-        cycles: how often each takes one.
-        hold: seconds a body lasts.
-        limit: seconds an acquire waits, None for ever, 0 not at all.
+        programs: Number of coroutines per client.
+        permits: Initial number of permits.
+        resized: Number of permits after resizing, or 0 for no resize.
+        cycles: Acquisitions per coroutine.
+        hold: Seconds for which the lock is held.
+        limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
     """
 
     programs: tuple[int, ...] = (1, 1, 1)
@@ -47,7 +47,7 @@ class Shape:
 
 
 class SemaphoreScenario(Contention):
-    """One run: programs that take and release permits, and perhaps one that changes their number."""
+    """One run of coroutines that acquire and release permits, and optionally one that resizes the semaphore."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -68,7 +68,7 @@ class SemaphoreScenario(Contention):
         except UsageError:
             if not shape.resized:
                 raise
-            return 0  # It asked, or asked again, with the old number.
+            return 0  # The request, or its retry, used the old permit count.
 
     async def _resize(self, client: SimClient) -> None:
         backend = client.backend
@@ -90,23 +90,23 @@ class SemaphoreScenario(Contention):
         return LANE
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """No more than there are, or were when they entered."""
+        """Holders must not exceed the permit count, either now or when they entered."""
         return len(owners) > max(self.shape.permits, self.shape.resized)
 
     def goes_first(self, guard: GuardBase, earlier: Sequence[bytes]) -> bool:
-        """As many as there are permits."""
+        """A waiter is blocked by as many earlier keys as there are permits."""
         return len(earlier) >= max(self.shape.permits, self.shape.resized)
 
     def overtook(self, guard: GuardBase) -> bool:
-        """Those who may be in together enter in any order."""
+        """Concurrent holders may enter in any order."""
         return False
 
     def marks(self, guard: GuardBase) -> dict[bytes, int]:
-        """Holders write beside each other, in no order."""
+        """Holders write concurrently, in no particular order."""
         return {}
 
     def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """Of those who still have to wait for it, one."""
+        """At most one of the waiters that are still blocked may be woken."""
         return bool(self.shape.resized) or sum(self._ahead(key) >= self._stored - 1 for key in places) < 2
 
     def _ahead(self, key: bytes) -> int:
@@ -115,7 +115,7 @@ class SemaphoreScenario(Contention):
         return sum(server.create_revision(other) < created for other in server.keys(PLACES))
 
     def _behind_the_mute(self, key: bytes) -> bool:
-        """The one directly in front cannot be heard: it is waited for until its lease ends, and no longer."""
+        """The waiter directly ahead is unreachable, so it blocks this one until its lease expires, but no longer."""
         server, created = self.world.server, self.world.server.create_revision(key)
         ahead = [other for other in server.keys(PLACES) if server.create_revision(other) < created]
         if not ahead:
@@ -140,12 +140,12 @@ class SemaphoreScenario(Contention):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Places; the number of permits stays."""
+        """Return the queue entries. The permit count remains stored."""
         return self.world.server.keys(PLACES)
 
 
 def build(seed: int) -> SemaphoreScenario:
-    """The semaphore under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (2, 1), (1, 1, 1, 1), (3,), (2, 2), (1, 1, 1, 1, 1))),

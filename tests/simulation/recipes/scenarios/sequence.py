@@ -1,9 +1,9 @@
 """Simulates concurrent use of a sequence.
 
-1. No id is issued twice.
-2. With a block size of 1, each id is larger than all ids issued before it was requested.
-3. The ids of one object increase.
-4. Every issued id was reserved in the store.
+1. No ID is issued twice.
+2. With a block size of 1, each ID is larger than all IDs issued before it was requested.
+3. The IDs of one object increase.
+4. Every issued ID was reserved in the store.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Shape:
 
 
 class SequenceScenario(Scenario):
-    """One run. `entered` holds the issued ids."""
+    """One run. `entered` holds the issued IDs."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

@@ -1,8 +1,8 @@
-"""Simulates work that runs once at a time and once per period.
+"""Simulates work that runs one at a time and once per period.
 
 The checks, besides those of `tests.simulation.recipes.scenarios.contention`:
 
-1. No run begins while the period of another one lasts.
+1. No run starts during another run's period.
 2. Only the owner records a run.
 """
 
@@ -27,11 +27,11 @@ DONE = own_range(b"unique", NAME) + b"/done"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: Number of programs of each client.
-        cycles: How often each program wants to run the work.
+        programs: Number of coroutines per client.
+        cycles: How many times each coroutine tries to run the work.
         hold: Seconds that the work takes.
         period: Length of a period in seconds.
         limit: Seconds to wait, None for no limit, 0 to not wait.
@@ -94,7 +94,7 @@ class UniqueScenario(Contention):
 
 
 def build(seed: int) -> UniqueScenario:
-    """The work under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (1, 1), (2, 1), (1, 1, 1, 1), (2,))),

@@ -1,7 +1,7 @@
-"""The backend over the simulator: the clients' own backend code, waiting on the virtual clock.
+"""The simulator's backend: the real client backend code, running on the virtual clock.
 
-What a claim, a withdrawal or a wait does is `coord._client.backend`, as in the blocking and the asyncio backend;
-here is only how one waits (the program is suspended) and how one asks (a message is sent).
+Claims, withdrawals and waits come from `coord._client.backend`, as in the blocking and asyncio backends. This module
+only implements waiting (by suspending the coroutine) and requests (by sending a message).
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from tests.simulation.recipes.simulator.world import SimClient, SimWorld
 
 T = TypeVar("T")
-PATIENCE = 5.0  # seconds for one request of a call without deadline
+PATIENCE = 5.0  # per-request timeout for calls without a deadline
 RETRY_PAUSE = 0.05
 
 
 class Waiter:
-    """What a suspended program waits for: a post, or an instant."""
+    """What a suspended coroutine is waiting for: a post or a deadline."""
 
     __slots__ = ("posted", "until", "wake")
 
@@ -54,7 +54,7 @@ def _suspend(waiter: Waiter) -> Generator[Waiter, None, None]:
 
 
 class SimBackend(BackendBase):
-    """See `coord._core.backend.Backend`. Every wait suspends the running program until the world goes on with it."""
+    """See `coord._core.backend.Backend`. Every wait suspends the current coroutine until the world resumes it."""
 
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
@@ -65,11 +65,11 @@ class SimBackend(BackendBase):
 
     @property
     def closed(self) -> bool:
-        """True once the client is being closed, or its process is gone."""
+        """Whether the client is closing or its process has died."""
         return self._client.closing or self._client.crashed
 
     def ring(self) -> None:
-        """The client is being closed."""
+        """Mark the client as closing."""
         self._closing.fire()
 
     @property
@@ -160,10 +160,10 @@ class SimBackend(BackendBase):
                 try:
                     raise error
                 finally:
-                    # Its traceback knows this frame, and would keep the caller's things from being collected.
+                    # The traceback references this frame, and would keep the caller's objects from being collected.
                     del error
                     answer.clear()
-            # A read that was lost is asked again, as the clients do.
+            # A lost read is retried, as in the real clients.
             await self.sleep(until=now + RETRY_PAUSE if deadline is None else min(deadline, now + RETRY_PAUSE))
 
     async def _answer(self, message: Message, waiter: Waiter) -> None:

@@ -1,6 +1,6 @@
-"""Who decides what happens next in a simulation: chance with a seed, or a script.
+"""Decides what happens next in a simulation, from a random seed or a script.
 
-Every decision is folded into a hash, so that two runs can be told to have been the same schedule or not.
+Every decision is folded into a hash, which identifies the schedule.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ _PRIME = 0x100000001B3  # FNV-1a's
 
 
 class Event(NamedTuple):
-    """One thing that could happen now.
+    """An event that could happen now.
 
     Attributes:
-        weight: how likely chance picks it, against the others.
-        code: what it is, as a number that is the same in every run.
-        do: makes it happen.
-        fault: True if it counts against the faults that a run may have.
+        weight: Relative probability of being picked.
+        code: A number that identifies the event across runs.
+        do: Executes the event.
+        fault: Whether it counts against the run's fault budget.
     """
 
     weight: int
@@ -30,28 +30,28 @@ class Event(NamedTuple):
 
 
 class Choices(Protocol):
-    """Decides. `trace` is the hash of all decisions so far."""
+    """A source of decisions. `trace` is the hash of all decisions so far."""
 
     trace: int
 
     def pick(self, events: Sequence[Event]) -> Event:
-        """The event that happens; `events` is never empty."""
+        """Pick one of `events`, which is never empty."""
         ...
 
     def number(self, below: int) -> int:
-        """Some whole number >= 0 and < `below`."""
+        """Return an integer in ``range(below)``."""
         ...
 
 
 class RandomChoices:
-    """Chance, the same for the same seed."""
+    """Seeded random decisions."""
 
     def __init__(self, seed: int) -> None:
         self.trace = 0xCBF29CE484222325
         self._random = random.Random(seed).random
 
     def pick(self, events: Sequence[Event]) -> Event:
-        """An event, each as likely as its weight says."""
+        """Pick an event at random, by weight."""
         chosen = events[0]
         if len(events) > 1:
             left = self._random() * sum([event.weight for event in events])
@@ -63,16 +63,16 @@ class RandomChoices:
         return chosen
 
     def number(self, below: int) -> int:
-        """Some whole number >= 0 and < `below`."""
+        """Return an integer in ``range(below)``."""
         chosen = int(self._random() * below)
         self.trace = ((self.trace ^ chosen) * _PRIME) & _MASK
         return chosen
 
 
 class FirstChoices:
-    """No chance at all: always the first event that is no fault, and always the same number.
+    """Deterministic decisions: always the first non-fault event, and always the same number.
 
-    `asked` is True once there was more than one number to give.
+    `asked` is True once a number has been requested from a range of more than one.
     """
 
     def __init__(self, number: int = 0) -> None:
@@ -81,12 +81,12 @@ class FirstChoices:
         self._number = number
 
     def pick(self, events: Sequence[Event]) -> Event:
-        """The first event that is no fault, if there is one."""
+        """Pick the first non-fault event, if there is one."""
         chosen = next((event for event in events if not event.fault), events[0])
         self.trace = ((self.trace ^ chosen.code) * _PRIME) & _MASK
         return chosen
 
     def number(self, below: int) -> int:
-        """Always the same."""
+        """Return the fixed number."""
         self.asked = self.asked or below > 1
         return min(self._number, below - 1)

@@ -1,31 +1,31 @@
-"""A clock that moves only when it is told to."""
+"""A manually advanced clock."""
 
 from __future__ import annotations
 
 
 class ManualClock:
-    """Seconds that never go back; call `now`, or give it away as a function."""
+    """A monotonic clock in seconds. Call `now`, or pass it as a time function."""
 
     def __init__(self, start: float = 1000.0) -> None:
         self._now = start
 
     def now(self) -> float:
-        """The instant it stands at."""
+        """Return the current time."""
         return self._now
 
     def advance(self, seconds: float) -> None:
-        """Move on by `seconds`.
+        """Advance by `seconds`.
 
         Raises:
-            ValueError: they are negative.
+            ValueError: If `seconds` is negative.
         """
         self.move_to(self._now + seconds)
 
     def move_to(self, instant: float) -> None:
-        """Move on to `instant`.
+        """Advance to `instant`.
 
         Raises:
-            ValueError: that has passed.
+            ValueError: If `instant` is in the past.
         """
         if instant < self._now:
             raise ValueError(f"a clock never goes back: {instant} is before {self._now}")

@@ -1,4 +1,4 @@
-"""What simulated recipes have in common whose keys are kept by keepers and followed by programs that never end."""
+"""The base for simulated recipes whose keys are maintained by keepers and watched by long-running coroutines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.recipes.simulator.world import Program, SimCancelled, SimC
 
 
 class SimOwner:
-    """A client, as a recipe's api knows it; it runs one background task."""
+    """The minimal client that a recipe needs. It runs one background task."""
 
     def __init__(self, client: SimClient) -> None:
         self._client = client
@@ -20,7 +20,7 @@ class SimOwner:
         self._program: Program | None = None
 
     def _background(self, program: Any, *, name: str) -> Any:
-        """Run the program."""
+        """Run the coroutine."""
         self._program = self._client.start(program(self._backend))
         return self
 
@@ -39,10 +39,10 @@ class KeptScenario(Scenario):
 
     @abstractmethod
     def up_to_date(self, alive: list[SimClient]) -> bool:
-        """Everybody of these clients who follows has seen the present."""
+        """Return whether all followers of these clients are up to date."""
 
     def settled(self) -> bool:
-        """Nothing can change any more, renewals apart."""
+        """Return whether the run is idle, apart from renewals."""
         world, now = self.world, self.world.clock.now()
         if any(message.late or message.write for message in world.net.messages):
             return False
@@ -57,7 +57,7 @@ class KeptScenario(Scenario):
 
 
 def _rests(client: SimClient, leases: set[int]) -> bool:
-    """Its keeper has nothing to do but to renew leases that exist."""
+    """Return whether the client's keeper has no work other than renewing existing leases."""
     declarations = client.keeper.declarations
     return all(
         each.stage is Stage.KEPT and each.lease in leases and not each.may_be_overwritten for each in declarations

@@ -1,7 +1,7 @@
-"""The simulator's network between clients and server: every request and every answer is a thing of its own.
+"""The simulated network between clients and server. Each request and response is scheduled independently.
 
-A request whose sender gave up (deadline, cancellation, broken connection, crash) may still arrive, until the server's
-own time-out has passed after the deadline it was sent with; that is the promise the ledger relies on.
+A request abandoned by its sender (deadline, cancellation, broken connection, crash) may still arrive, up to the
+server's own timeout after its deadline. The ledger relies on this bound.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from typing import Any, Final
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
 
-_LAST_MOMENT: Final = 0.001  # seconds before a late request could no longer arrive
+_LAST_MOMENT: Final = 0.001  # margin in seconds before a late request's cutoff
 
 Done = Callable[[Any, CoordError | None], None]
 
 
 class Stage(enum.Enum):
-    """Where a message is."""
+    """The state of a message."""
 
-    REQUEST = "request"  # on its way to the server
-    ANSWER = "answer"  # on its way back
+    REQUEST = "request"  # in flight to the server
+    ANSWER = "answer"  # in flight to the client
     OVER = "over"
 
 
 class Message:
-    """One request and its answer."""
+    """A request and its response."""
 
     __slots__ = (
         "client",
@@ -48,19 +48,19 @@ class Message:
     ) -> None:
         self.client = client
         self.ordinal = ordinal
-        self.request = request  # what the server does when it arrives
+        self.request = request  # run by the server on arrival
         self.give_up = give_up
         self.write = write
         self.done = done
         self.stage = Stage.REQUEST
-        self.late = False  # nobody waits for the answer
-        self.not_before = 0.0  # of a late one
+        self.late = False  # the sender no longer waits for the response
+        self.not_before = 0.0  # for late requests
         self.result: Any = None
         self.error: CoordError | None = None
 
 
 class Network:
-    """All messages under way."""
+    """All messages in flight."""
 
     def __init__(self, now: Callable[[], float], number: Callable[[int], int]) -> None:
         self.messages: list[Message] = []
@@ -69,14 +69,14 @@ class Network:
         self._count = 0
 
     def send(self, client: int, request: Callable[[], Any], give_up: float, write: bool, done: Done) -> Message:
-        """Put a request on its way; `done` is called once unless it is abandoned before."""
+        """Send a request. `done` is called once, unless the request is abandoned first."""
         self._count += 1
         message = Message(client, self._count, request, give_up, write, done)
         self.messages.append(message)
         return message
 
     def deliver(self, message: Message) -> None:
-        """The request reaches the server, or the answer its client."""
+        """Deliver the request to the server, or the response to its client."""
         if message.stage is Stage.ANSWER:
             self._over(message)
             message.done(message.result, message.error)
@@ -91,7 +91,7 @@ class Network:
             message.stage = Stage.ANSWER
 
     def break_off(self, message: Message) -> None:
-        """The connection breaks: its client is told at once that nobody knows."""
+        """Break the connection. The client immediately sees an unknown outcome."""
         self.abandon(message)
         message.done(None, OutcomeUnknown("connection lost") if message.write else Unavailable("connection lost"))
 
@@ -101,7 +101,7 @@ class Network:
         message.done(None, OutcomeUnknown("too late") if message.write else CallTimeout("too late"))
 
     def abandon(self, message: Message) -> None:
-        """Nobody waits for it any more; a request may still arrive: soon, later, in the last moment, or never."""
+        """Abandon a message. The request may still arrive soon, later, at the last moment, or never."""
         if message.stage is not Stage.REQUEST:
             self._over(message)
             return

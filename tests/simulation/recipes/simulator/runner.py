@@ -1,7 +1,7 @@
 """Runs simulations: ``python -m tests.simulation.recipes lock --schedules 100000 --jobs 2``.
 
-Each run is one seed; a failure prints the seed and the command that repeats it. Schedules are told apart by the hash of
-their decisions: the same schedule met twice counts once, and seeds are taken until there are as many as were asked for.
+Each run has one seed. A failure prints the seed and a command to reproduce it. Schedules are identified by the hash of
+their decisions, so duplicates count once and seeds are consumed until the requested number is reached.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Final
 
 from tests.simulation.recipes.simulator.scenario import Scenario
 
-CHUNK = 250  # schedules for one message between processes
-SHOWN = 5  # failures told in full
-ENOUGH = 20  # failures after which it ends
+CHUNK = 250  # schedules per job of a worker process
+SHOWN = 5  # failures printed in full
+ENOUGH = 20  # stop after this many failures
 
 
 Build = Callable[[int], Scenario]
@@ -30,7 +30,7 @@ Build = Callable[[int], Scenario]
 
 @dataclass(slots=True)
 class Totals:
-    """What a number of schedules added up to."""
+    """Statistics of several schedules."""
 
     runs: int = 0
     steps: int = 0
@@ -41,7 +41,7 @@ class Totals:
     failures: list[tuple[int, str]] = field(default_factory=list)
 
     def add(self, other: Totals) -> None:
-        """Count these too."""
+        """Add the statistics of other schedules."""
         self.runs += other.runs
         self.steps += other.steps
         self.entered += other.entered
@@ -88,7 +88,7 @@ SCENARIOS: Final = (
 
 
 def builder(name: str) -> Build:
-    """What makes the scenario of a seed."""
+    """Return the function that builds a seed's scenario."""
     build: Build = importlib.import_module(f"tests.simulation.recipes.scenarios.{name}").build
     return build
 
@@ -98,7 +98,7 @@ def run_one(build: Build, seed: int, totals: Totals) -> None:
     scenario = build(seed)
     try:
         scenario.run()
-    except Exception:  # whatever a schedule ends with is its result
+    except Exception:  # any exception is the result of the schedule
         totals.failures.append((seed, traceback.format_exc()))
         totals.leaked += len(scenario.left_behind)
     totals.runs += 1
@@ -111,10 +111,10 @@ def run_one(build: Build, seed: int, totals: Totals) -> None:
 def run_many(build: Build, seeds: range) -> Totals:
     """Run the schedules of these seeds in this process."""
     totals = Totals()
-    # A world is one large cycle; freeing it at once would cost more than running it.
+    # A world is one large reference cycle, and collecting it immediately would cost more than running it.
     was_enabled = gc.isenabled()
     gc.disable()
-    gc.freeze()  # what was imported is not looked through each time
+    gc.freeze()  # avoids rescanning imported modules
     try:
         for position, seed in enumerate(seeds):
             run_one(build, seed, totals)
@@ -133,7 +133,7 @@ def _chunk(job: tuple[str, int, int]) -> Totals:
 
 
 def run(name: str, *, schedules: int, seed: int = 0, jobs: int = 1) -> Totals:
-    """Run seeds from `seed` on until there were `schedules` distinct schedules, or too many failures."""
+    """Run seeds from `seed` until there are `schedules` distinct schedules or too many failures."""
     totals = Totals()
     with contextlib.ExitStack() as stack:
         each: Callable[..., Iterable[Totals]] = map
@@ -149,7 +149,7 @@ def run(name: str, *, schedules: int, seed: int = 0, jobs: int = 1) -> Totals:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The command; returns its exit code."""
+    """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.recipes", description=__doc__)
     parser.add_argument("scenario", choices=sorted(SCENARIOS))
     parser.add_argument("--schedules", type=int, default=10_000, help="distinct schedules")

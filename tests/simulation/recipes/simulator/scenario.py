@@ -1,4 +1,4 @@
-"""What every simulated recipe has in common: it runs, it ends, it settles, and nothing is left behind."""
+"""The base for all simulated recipes: run, finish, settle, and check that nothing is left behind."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.simulation.recipes.simulator.world import Faults, Program, SimCancell
 
 
 class Scenario:
-    """One run of a recipe: clients and their programs are added in the subclass's constructor.
+    """One run of a recipe. Subclasses add clients and their coroutines in the constructor.
 
     Attributes:
-        world: what it runs in.
-        entered: what was achieved, one entry each: entries, deliveries, terms.
-        timeouts: how often somebody gave up waiting.
+        world: The simulated environment.
+        entered: One item per success, such as an acquisition, delivery or term.
+        timeouts: Number of waits that timed out.
     """
 
     step_limit: ClassVar[int] = 6000
@@ -31,34 +31,34 @@ class Scenario:
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys that must not be there once a run has settled."""
+        """Return the keys that must be gone once a run has settled."""
         return []
 
     def check(self) -> None:
-        """What must be true after every step.
+        """Check the invariants that must hold after every step.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
 
     def finish(self) -> None:
-        """What must be true once nothing can change any more.
+        """Check the invariants that must hold once the run has settled.
 
         Raises:
-            Violation: it is not.
+            Violation: If the check fails.
         """
 
     def waits_forever(self, program: Program) -> bool:  # a subclass may look at it
-        """True for a program that never ends by itself: a follower, say. It is not waited for."""
+        """Return whether a coroutine, such as a follower, runs forever and should not be waited for."""
         return False
 
     # --- running
 
     def run(self) -> None:
-        """Let it happen, then let it settle.
+        """Run the scenario, then let it settle.
 
         Raises:
-            Violation: a promise was broken.
+            Violation: If an invariant is violated.
         """
         try:
             self._run()
@@ -98,7 +98,7 @@ class Scenario:
             raise Violation(f"a program ended with {failed.error!r}") from failed.error
 
     def settled(self) -> bool:
-        """Nothing can change any more: no request under way, no ticket to withdraw, no lease of a process that is gone.
+        """Return whether the run is idle: no requests in flight, tickets to withdraw, or leases of dead processes.
 
         Followers and declared keys need more; see the registry.
         """
@@ -112,6 +112,6 @@ class Scenario:
         return not any(lease >> 32 in dead for lease in world.server.machine.lessor.ids())
 
     def left(self) -> str:
-        """What is still there, for a message."""
+        """Describe the remaining state for an error message."""
         tickets = [ticket for client in self.world.clients for ticket in client.keeper.tickets]
         return f"keys {self.left_behind}, tickets {tickets}, messages {len(self.world.net.messages)}"

@@ -1,7 +1,7 @@
 """The simulator's server: the bundled server's own state machine and lessor, on a virtual clock.
 
-Each request is applied whole when it arrives; the backend survives a restart. There is no network here and no second
-model of what etcd does.
+Each request is applied atomically on arrival, and the backend survives a restart. This module has no networking and no
+separate model of etcd.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.watch.stream import WatchStream
 
 MAX_TXN_OPS = 128  # etcd's default
-ELECTION_SECONDS = 1.0  # what a restart gives every lease on top of its full time
+ELECTION_SECONDS = 1.0  # extra time that a restart adds to every lease's full TTL
 
 Listener = Callable[[int, list[WatchEvent]], None]
 
 
 class SimServer:
-    """One server; `listeners` hear of every commit and survive restarts."""
+    """One server. `listeners` are notified of every commit and survive restarts."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -62,10 +62,10 @@ class SimServer:
     def txn(self, request: Join) -> Joined: ...
 
     def txn(self, request: Txn | Join) -> Any:
-        """Commit a transaction, by the client's own call.
+        """Commit a transaction, using the client's own call descriptor.
 
         Raises:
-            RequestRefused: the server refuses it.
+            RequestRefused: If the server rejects it.
         """
         call = calls.txn(request)
         try:
@@ -78,7 +78,7 @@ class SimServer:
         """Read.
 
         Raises:
-            RequestRefused: the server refuses it.
+            RequestRefused: If the server rejects it.
         """
         try:
             answer = self.machine.range(convert.range_request(request))
@@ -87,17 +87,17 @@ class SimServer:
         return convert.range_result(rpc_pb2.RangeResponse.FromString(answer))
 
     def grant(self, lease: int, ttl: int) -> LeaseGrant:
-        """Make a lease.
+        """Grant a lease.
 
         Raises:
-            RequestRefused: the id is taken.
+            RequestRefused: If the ID is taken.
         """
         return convert.lease_grant(
             self._apply(Envelope(version=VERSION, lease_grant=rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)))
         )
 
     def renew(self, lease: int) -> int:
-        """Renew a lease; its TTL, 0 if there is none."""
+        """Renew a lease and return its TTL, or 0 if it does not exist."""
         return self.machine.renew_lease(lease)
 
     def time_to_live(self, lease: int) -> LeaseInfo:
@@ -105,10 +105,10 @@ class SimServer:
         return convert.lease_info(self.machine.lease_time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=False)))
 
     def revoke(self, lease: int) -> None:
-        """End a lease and delete its keys.
+        """Revoke a lease and delete its keys.
 
         Raises:
-            LeaseNotFound: there is none.
+            LeaseNotFound: If the lease does not exist.
         """
         self._apply(Envelope(version=VERSION, lease_revoke=rpc_pb2.LeaseRevokeRequest(ID=lease)))
 
@@ -119,7 +119,7 @@ class SimServer:
             raise from_refused(refused, write=write) from None
 
     def watch(self, request: rpc_pb2.WatchCreateRequest, wake: Callable[[], None]) -> WatchStream:
-        """A watch stream with one watcher; what happened already is in its queue."""
+        """Open a watch stream with one watcher, with past events already queued."""
         hub = self.machine.watch_hub
         stream = hub.open(wake)
         stream.create(request)
@@ -129,21 +129,21 @@ class SimServer:
     # --- what happens to a server
 
     def restart(self) -> None:
-        """The process ends and starts again on the same backend; every lease gets its full time."""
+        """Restart on the same backend. Every lease is reset to its full TTL."""
         self._term += 1
         self._boot()
         self.machine.restore()
         self.machine.lessor.promote(self._now(), ELECTION_SECONDS)
 
     def expire(self) -> int:
-        """Revoke the leases that have run out; how many."""
+        """Revoke the expired leases and return their number."""
         due = self.machine.lessor.due(self._now())
         for lease in due:
             self.revoke(lease)
         return len(due)
 
     def compact(self, revision: int = 0) -> None:
-        """Forget everything before `revision`, 0 for the current one."""
+        """Compact up to `revision`, or the current revision if 0."""
         revision = revision or self.machine.revision
         if revision > self.machine.compact_revision:
             self._apply(
@@ -156,16 +156,16 @@ class SimServer:
 
     @property
     def boots(self) -> int:
-        """How often it was started."""
+        """The number of starts."""
         return self._term
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Somebody else writes a key."""
+        """Write a key as an external client."""
         self.txn(Txn(then=(Put(key, value),)))
 
     @property
     def next_expiry(self) -> float | None:
-        """When the first lease runs out, None if none does."""
+        """Return when the next lease expires, or None."""
         return self.machine.lessor.next_due()
 
     def create_revision(self, key: bytes) -> int:

@@ -1,7 +1,7 @@
-"""Every fault at every step: one plain run is repeated with one thing going wrong at its first step, its second, ...
+"""Every fault at every step: a fault-free run is repeated with one fault injected at each step in turn.
 
-Sampling finds what is likely; a sweep leaves no position out. Each case is told by its name: fault, client, step, and
-when a request that was given up arrives (0 at once, 1 never, 2 in the last moment, 3 some time later).
+Sampling finds likely bugs; a sweep covers every position. Each case is named by its fault, client, step, and when an
+abandoned request arrives (0 immediately, 1 never, 2 at the last moment, 3 after a delay).
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What goes wrong.
+    """A kind of fault.
 
     Attributes:
-        do: makes it happen to a client.
-        can: False where it would change nothing, so that the run would be the plain one again.
-        gives_up: requests are given up afterwards, so that it matters when they arrive.
+        do: Injects the fault into a client.
+        can: Returns False if the fault would have no effect.
+        gives_up: Whether the fault abandons requests, so that their arrival time matters.
     """
 
     do: Do
@@ -88,7 +88,7 @@ def _any(world: SimWorld, client: SimClient) -> bool:
 
 
 def _first(world: SimWorld, client: SimClient) -> bool:
-    """What happens to the server happens to everybody, whoever is named."""
+    """A server fault affects all clients, whichever one is named."""
     return client.index == 0
 
 
@@ -114,7 +114,7 @@ FAULTS: Final[dict[str, Fault]] = {
 
 
 def scenario(case: Case, make: Make) -> Scenario:
-    """The run of one case, not started."""
+    """Build the run for one case, without starting it."""
     return _disturbed(make(FirstChoices(case.lateness)), case)
 
 
@@ -132,9 +132,9 @@ def _disturbed(made: Scenario, case: Case) -> Scenario:
 
 
 def runs(make: Make) -> Iterator[tuple[Case, Scenario]]:
-    """All cases of what `make` makes that differ, none started; run each before the next is asked for.
+    """Yield all distinct, unstarted cases for `make`. Run each before requesting the next.
 
-    A run in which nobody asked how late a request is would be the same for every lateness.
+    A run that never chose a request's lateness would be the same for every lateness.
     """
     for fault, client, step in _positions(make):
         for lateness in LATENESS if FAULTS[fault].gives_up else (0,):
@@ -147,7 +147,7 @@ def runs(make: Make) -> Iterator[tuple[Case, Scenario]]:
 
 
 def _positions(make: Make) -> list[tuple[str, int, int]]:
-    """Fault, client and step wherever the fault changes something."""
+    """Find each fault, client and step at which the fault has an effect."""
     plain = make(FirstChoices())
     world = plain.world
     found: list[tuple[str, int, int]] = []

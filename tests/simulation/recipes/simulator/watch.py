@@ -1,7 +1,7 @@
-"""Watches in the simulator: the server's own watch streams, and a network in which each response is on its way.
+"""Simulated watches: the server's real watch streams, with each response delivered separately.
 
-Every watcher has a stream of its own, so that one may lag while another does not. A lost stream is asked for again from
-the revision after the last one delivered, as the client's watch machine does.
+Every watcher has its own stream, so they can lag independently. A lost stream is reopened from the revision after the
+last one delivered, as in the client's watch state machine.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class SimWatcher:
     """One watcher.
 
     Attributes:
-        stream: the server's side, None while it does not know of it.
-        next_revision: what to resume at; 0 for from now on.
+        stream: The server side, or None until the server has registered the watcher.
+        next_revision: The revision to resume from, or 0 for the current one.
     """
 
     __slots__ = ("inbox", "next_revision", "spec", "stream", "token")
@@ -42,16 +42,16 @@ class SimWatcher:
 
     @property
     def registered(self) -> bool:
-        """The server knows of it."""
+        """Whether the server has registered the watcher."""
         return self.stream is not None
 
     @property
     def in_flight(self) -> bool:
-        """A response is on its way."""
+        """Whether a response is in flight."""
         return self.stream is not None and len(self.stream) > 0
 
     def request(self) -> rpc_pb2.WatchCreateRequest:
-        """What is asked of the server."""
+        """Build the watch request."""
         spec = self.spec
         return create_request(
             spec.key, spec.range_end, self.next_revision, puts=spec.puts, deletes=spec.deletes
@@ -61,7 +61,7 @@ class SimWatcher:
 class SimHub:
     """The watches of one client. See `coord._client.backend.Hub`.
 
-    `on_woken` is called while a commit puts a response on its way to a watcher.
+    `on_woken` is called when a commit sends a response to a watcher.
     """
 
     def __init__(self, server: SimServer, on_woken: Callable[[SimWatcher], None]) -> None:
@@ -71,7 +71,7 @@ class SimHub:
         self._tokens = 0
 
     def add(self, spec: WatchSpec, inbox: Inbox) -> int:
-        """Start a watcher; returns its token."""
+        """Start a watcher and return its token."""
         self._tokens += 1
         self.watchers[self._tokens] = SimWatcher(self._tokens, spec, inbox)
         return self._tokens
@@ -84,23 +84,23 @@ class SimHub:
                 watcher.stream.close()
 
     def consumed(self, token: int, size: int) -> None:
-        """Nothing is bounded here."""
+        """Simulated buffers are unbounded."""
 
     def lag(self) -> float:
-        """The virtual server always gives signs of life."""
+        """The simulated server is always responsive."""
         return 0.0
 
     def trouble(self) -> CoordError | None:
-        """Nothing stays wrong here."""
+        """Simulated errors never persist."""
         return None
 
     # --- what the world does with them
 
     def register(self, watcher: SimWatcher) -> None:
-        """The request reaches the server: everything from its revision on is on its way."""
+        """Deliver the request to the server, which sends all events from its revision."""
         watcher.stream = self._server.watch(watcher.request(), partial(self._woken, watcher))
         created = rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b"")
-        # A watcher from now on is pinned, so that nothing is missed when its stream is lost.
+        # Pin a watcher without a start revision, so that it misses nothing if its stream is lost.
         watcher.next_revision = watcher.next_revision or created.header.revision + 1
 
     def _woken(self, watcher: SimWatcher) -> None:
@@ -108,7 +108,7 @@ class SimHub:
             self._on_woken(watcher)
 
     def deliver(self, watcher: SimWatcher) -> None:
-        """The next response reaches the reader."""
+        """Deliver the next response to the reader."""
         if watcher.stream is None:
             return
         reply = read_reply(rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b""))
@@ -121,6 +121,6 @@ class SimHub:
             watcher.inbox.push(watcher.token, WatchBatch(revision, tuple(events)))
 
     def disconnect(self) -> None:
-        """The streams are lost; every watcher is asked for again from where it was."""
+        """Drop the streams. Every watcher resumes from where it was."""
         for watcher in self.watchers.values():
             watcher.stream = None

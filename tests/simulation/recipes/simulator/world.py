@@ -1,8 +1,8 @@
 """A world of simulated clients around one real server state machine, on a virtual clock.
 
-Whenever several things could happen next, `Choices` decides: which message arrives, which is lost, who is stopped,
-cancelled or crashes, when the clock jumps. What runs is the product: recipes' programs, the clients' backend code and
-keeper, the server's store and lessor. A run is repeated exactly by its seed.
+Whenever several things could happen next, `Choices` decides: which message arrives or is lost, what is paused,
+cancelled or crashed, and when the clock jumps. The simulator runs production code: the recipes, the client backend and
+keeper, and the server's store and lessor. A seed reproduces a run exactly.
 """
 
 from __future__ import annotations
@@ -30,28 +30,28 @@ _BREAK, _DELAY, _CANCEL, _CRASH, _PAUSE, _CUT, _RESTART, _COMPACT, _REVOKE, _OVE
 
 
 class Violation(AssertionError):
-    """A run broke a promise."""
+    """A run violated an invariant."""
 
 
 class SimCancelled(BaseException):
-    """What a cancelled program is thrown, as asyncio does."""
+    """Thrown into a cancelled coroutine, as in asyncio."""
 
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """How likely each fault is, against ordinary events of weight 20; 0 for never.
+    """The weight of each fault, relative to 20 for ordinary events; 0 for never.
 
     Attributes:
-        break_off: a connection breaks under a request or its answer.
-        delay: time passes although messages are under way.
-        cancel: a program is cancelled where it waits.
-        crash: a client's process is gone.
-        close: a client is closed while its programs run.
-        pause: a client's process is stopped for longer than it is allowed to be.
-        cut: nothing passes between a client and the server for a while.
-        restart: the server restarts, with its data.
-        compact: the server forgets the past.
-        revoke: somebody revokes a lease that is in use.
+        break_off: A connection breaks during a request or its response.
+        delay: Time passes while messages are in flight.
+        cancel: A waiting coroutine is cancelled.
+        crash: A client's process dies.
+        close: A client is closed while its coroutines are running.
+        pause: A client's process is suspended for too long.
+        cut: A client is temporarily partitioned from the server.
+        restart: The server restarts with its data.
+        compact: The server compacts its history.
+        revoke: Another client revokes a lease that is in use.
     """
 
     break_off: int = 2
@@ -67,7 +67,7 @@ class Faults:
 
 
 class Program:
-    """One running program of a client."""
+    """A running coroutine of a client."""
 
     __slots__ = ("client", "coro", "error", "index", "interrupt", "over", "ready", "result", "waiter")
 
@@ -83,11 +83,11 @@ class Program:
         self.error: BaseException | None = None
 
     def wake(self) -> None:
-        """What it waits for may have come."""
+        """Mark the coroutine as runnable."""
         self.ready = True
 
     def resume(self) -> None:
-        """Run it until it waits again."""
+        """Run the coroutine until it waits again."""
         self.ready = False
         interrupt, self.interrupt = self.interrupt, None
         try:
@@ -97,15 +97,15 @@ class Program:
                 self.waiter = self.coro.throw(interrupt)
         except StopIteration as end:
             self.over, self.result = True, end.value
-        except (SimCancelled, Exception) as error:  # the scenario judges it
+        except (SimCancelled, Exception) as error:  # the scenario checks it
             self.over, self.error = True, error
         finally:
-            # Its traceback knows this frame, and would keep all that the program had from being collected.
+            # The traceback references this frame, and would keep the coroutine's objects from being collected.
             del interrupt
 
 
 class SimClient:
-    """One client process: a keeper, a backend, programs."""
+    """A client process with a keeper, a backend and coroutines."""
 
     def __init__(self, world: SimWorld, index: int) -> None:
         self._world = world
@@ -113,7 +113,7 @@ class SimClient:
         self.programs: list[Program] = []
         self.crashed = False
         self.closing = False
-        self.stopped_until = -_FOREVER  # the process stands still until then
+        self.stopped_until = -_FOREVER  # the process is suspended until then
         self.cut_until = -_FOREVER  # no message passes until then
         self.woken = False
         self.wake_at = _FOREVER
@@ -125,12 +125,12 @@ class SimClient:
         self.woken = True
 
     def next_lease(self) -> int:
-        """An id that no other lease has."""
+        """Return a unique lease ID."""
         self._leases += 1
         return self._leases
 
     def start(self, coro: Coroutine[Any, Any, Any]) -> Program:
-        """Run a program on this client."""
+        """Run a coroutine on this client."""
         program = Program(self, len(self.programs), coro)
         self.programs.append(program)
         self._world.programs.append(program)
@@ -139,16 +139,16 @@ class SimClient:
     def send(
         self, request: Callable[[], Any], give_up: float, write: bool, done: Callable[[Any, CoordError | None], None]
     ) -> Message:
-        """Put a request on its way."""
+        """Send a request."""
         return self._world.net.send(self.index, request, give_up, write, done)
 
     @property
     def stopped(self) -> bool:
-        """True while it can do nothing."""
+        """Whether the client is unable to run."""
         return self.crashed or self._world.clock.now() < self.stopped_until
 
     def run_keeper(self) -> None:
-        """One turn of its keeper's thread, which ends when its client is closed."""
+        """Run one turn of the keeper's thread, which exits when the client is closed."""
         self.woken = False
         if self.keeper.closed:
             self.wake_at = _FOREVER
@@ -175,7 +175,7 @@ class SimClient:
         self.woken = True
 
     def close(self, seconds: float = 1.0) -> None:
-        """Begin to close it as a program would; it is closed when its keeper is."""
+        """Start closing the client. It is closed once its keeper is."""
         self.closing = True
         self.backend.ring()
         self.keeper.close(self._world.clock.now() + seconds)
@@ -184,7 +184,7 @@ class SimClient:
             program.wake()
 
     def crash(self) -> None:
-        """The process is gone; what it sent may still arrive."""
+        """Kill the process. Requests that it sent may still arrive."""
         self.crashed = True
         for message in [each for each in self._world.net.messages if each.client == self.index]:
             self._world.net.abandon(message)
@@ -196,7 +196,7 @@ class SimClient:
 
 
 class SimWorld:
-    """Everything, and the loop that lets one thing happen after the other."""
+    """The whole simulation, and the loop that runs one event at a time."""
 
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0, ttl: float = 10.0) -> None:
         self.choices = choices
@@ -206,36 +206,36 @@ class SimWorld:
         self.clients: list[SimClient] = []
         self.programs: list[Program] = []
         self.running: Program | None = None
-        self.failed: Program | None = None  # ended with an error that nobody has judged yet
+        self.failed: Program | None = None  # failed with an error that has not been checked yet
         self.steps = 0
-        self.at_rest = False  # nothing can ever happen again
+        self.at_rest = False  # no further event is possible
         self.faults = faults or Faults()
-        self.budget = budget  # faults that may still happen
+        self.budget = budget  # remaining fault budget
         self.ttl = ttl
-        self.revoked: set[int] = set()  # leases ended by somebody else, whose owners cannot have known
-        self.waits_forever: Callable[[Program], bool] = lambda _: False  # who never ends by itself
+        self.revoked: set[int] = set()  # leases revoked externally, without their owners' knowledge
+        self.waits_forever: Callable[[Program], bool] = lambda _: False  # coroutines that run forever
         self.interfere: Callable[[int], None] | None = None  # called before each step with its number
         self.idle_checks: list[Callable[[], None]] = []  # called when nothing can happen before time passes
         self.woken_checks: list[Callable[[SimClient, SimWatcher], None]] = []  # called while a commit wakes a watcher
 
     def add_client(self) -> SimClient:
-        """One more client process."""
+        """Add a client process."""
         client = SimClient(self, len(self.clients))
         self.clients.append(client)
         return client
 
     def waker(self) -> Callable[[], None]:
-        """What wakes the program that runs now.
+        """Return the waker of the current coroutine.
 
         Raises:
-            Violation: none does: a backend was used outside of a program.
+            Violation: If a backend is used outside a coroutine.
         """
         if self.running is None:
             raise Violation("a backend was used outside of a program")
         return self.running.wake
 
     def bury(self, program: Program) -> None:
-        """End a program of a process that is gone: its cleanup can reach nobody."""
+        """Close a coroutine of a dead process, whose cleanup cannot reach the server."""
         previous, self.running = self.running, program
         try:
             program.coro.close()
@@ -245,10 +245,10 @@ class SimWorld:
     # --- the loop
 
     def step(self) -> None:
-        """Let one thing happen.
+        """Run one event.
 
         Raises:
-            Violation: nothing can ever happen again.
+            Violation: If no further event is possible.
         """
         self.steps += 1
         if self.interfere is not None:
@@ -265,7 +265,7 @@ class SimWorld:
         event.do()
 
     def _local(self) -> list[Event]:
-        """What happens inside of client processes, which takes no time."""
+        """The work inside client processes, which takes no time."""
         events: list[Event] = []
         now = self.clock.now()
         for client in self.clients:
@@ -303,7 +303,7 @@ class SimWorld:
                 continue
             events.append(Event(20, _MESSAGE << 16 | code, partial(self.net.deliver, message)))
             if message.give_up <= now and not client.stopped:
-                # Its process stood still when the deadline passed; now the answer and the timer race.
+                # The process was suspended when the deadline passed, so the response and the timer now race.
                 events.append(Event(20, _OVERDUE << 16 | code, partial(self.net.time_out, message)))
             if fragile and faults.break_off:
                 events.append(Event(faults.break_off, _BREAK << 16 | code, partial(self.net.break_off, message), True))
@@ -368,7 +368,7 @@ class SimWorld:
         return soonest
 
     def _delay(self, instant: float) -> None:
-        """Time passes while messages are under way, up to what the clock would have moved to without them."""
+        """Advance the clock while messages are in flight, no further than it would have moved without them."""
         now = self.clock.now()
         self._move_to(now + (instant - now) * (1.0, 0.9, 0.6, 0.3)[self.choices.number(4)])
 
@@ -412,27 +412,27 @@ class SimWorld:
             events.append(Event(faults.compact, _COMPACT << 16, self.server.compact, True))
 
     def cancel(self, program: Program) -> None:
-        """Throw a cancellation where the program waits."""
+        """Cancel a waiting coroutine."""
         program.interrupt = SimCancelled()
         program.ready = True
 
     def pause(self, client: SimClient) -> None:
-        """Stop a process for a while, often for longer than its leases live."""
+        """Suspend a process for a while, often for longer than its TTL."""
         client.stopped_until = self.clock.now() + self.ttl * (0.4, 0.8, 1.1, 2.5)[self.choices.number(4)]
 
     def cut(self, client: SimClient) -> None:
-        """Let nothing pass between a client and the server for a while."""
+        """Partition a client from the server for a while."""
         client.cut_until = self.clock.now() + self.ttl * (0.3, 0.7, 1.1, 2.5)[self.choices.number(4)]
 
     def revoke(self, client: SimClient) -> None:
-        """Somebody else ends the lease of a client."""
+        """Revoke a client's lease externally."""
         session = client.keeper.live(self.ttl)
         if session is not None and session.lease in self.server.machine.lessor:
             self.revoked.add(session.lease)
             self.server.revoke(session.lease)
 
     def restart(self) -> None:
-        """The server's process ends and starts again; every connection breaks."""
+        """Restart the server, breaking every connection."""
         self.server.restart()
         for message in list(self.net.messages):
             if not message.late:
@@ -441,11 +441,11 @@ class SimWorld:
             client.backend.hub.disconnect()
 
     def close(self) -> None:
-        """End what still runs, after a run that failed."""
+        """Stop whatever is still running after a failed run."""
         for client in self.clients:
             client.crash()
 
     def woken(self, client: SimClient, watcher: SimWatcher) -> None:
-        """A commit is of interest to this watcher."""
+        """Record that a commit woke this watcher."""
         for check in self.woken_checks:
             check(client, watcher)
