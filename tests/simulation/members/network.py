@@ -1,4 +1,4 @@
-"""TCP between simulated hosts. Bytes arrive in order and late, wait while a link is cut, and are lost in a reset."""
+"""Simulated TCP. Bytes arrive in order after a delay, stall while a link is cut, and are lost on reset."""
 
 from __future__ import annotations
 

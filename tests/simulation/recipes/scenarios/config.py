@@ -247,7 +247,7 @@ class ConfigScenario(Scenario):
     def _made(self, revision: int, made: list[HistoryEntry], before: State, after: State) -> None:
         *found, own = made
         last = self._history[-1].texts if self._history else {}
-        missed = [before] if last != before and self.shape.keep > 1 else []  # a history of one is that of the change
+        missed = [before] if last != before and self.shape.keep > 1 else []  # only the change is kept
         if [entry.texts for entry in found] != missed:
             raise Violation(f"what was there before revision {revision}, {before}, is not in the history: {found}")
         if any(self._stored(entry.revision) != entry.texts for entry in found):
