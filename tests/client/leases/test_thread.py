@@ -1,4 +1,4 @@
-"""Failures in the keeper's thread. Tests with real servers are in tests/conformance and tests/e2e/support."""
+"""Failures in the keeper's thread. Tests with real servers are in tests/conformance and tests/e2e/client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Edge cases of the watch stream. tests/e2e/support has tests with real servers."""
+"""Edge cases of the watch stream. tests/e2e/client has tests with real servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules of the watch state machine. `test_watch_machine_random.py` runs it against a random server."""
+"""Rules of the watch state machine. `test_machine_random.py` runs it against a random server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Everything that a client can hold or watch, defined once for both APIs. `test_forks` forks while holding it all.
+"""Everything that a client can hold or watch, defined once for both APIs. Used by `test_fork_recipes`.
 
 Each recipe is one function here. It returns an ownership check, which raises on failure, and a release function.
 """

@@ -1,4 +1,4 @@
-"""Defects in membership, snapshots and reads, reintroduced one at a time as in `raft_mutants`."""
+"""Defects in membership, snapshots and reads, reintroduced one at a time as in `mutants`."""
 
 from __future__ import annotations
 
