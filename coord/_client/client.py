@@ -190,7 +190,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
         most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
-        `every` or `run_while_leader` function, which is awaited without a timeout.
+        `every` or `leader_only` function, which is awaited without a timeout.
         """
         try:
             if self._tasks is not None:

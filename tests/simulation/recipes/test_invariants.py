@@ -104,9 +104,9 @@ SWEPT: dict[type[Any], dict[str, object]] = {
     },
     queue.QueueScenario: {
         "a key, room for one, and a gate": queue.Shape(
-            producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, retrier=1.0
+            producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, call_timeout=1.0
         ),
-        "two consumers": queue.Shape(producers=(1,), consumers=(2,), work=0.0, retrier=1.0),
+        "two consumers": queue.Shape(producers=(1,), consumers=(2,), work=0.0, call_timeout=1.0),
     },
     rate_limit.RateLimitScenario: {"default": rate_limit.Shape(skews=(0.0, 1.0), calls=3)},
     registry.RegistryScenario: {

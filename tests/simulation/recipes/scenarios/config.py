@@ -90,7 +90,7 @@ class Shape:
         followers: Number of clients that watch the configuration.
         keep: Number of history entries to retain.
         hold: Seconds between changes.
-        retrier: Timeout of a change.
+        call_timeout: Timeout of a change.
     """
 
     writers: int = 2
@@ -101,7 +101,7 @@ class Shape:
     followers: int = 1
     keep: int = 100
     hold: float = 1.0
-    retrier: float = 60.0
+    call_timeout: float = 60.0
 
 
 @dataclass(slots=True)
@@ -172,7 +172,7 @@ class ConfigScenario(Scenario):
 
     async def _roll_back(self, backend: Backend) -> None:
         try:
-            known = await read_history(backend, KEYS, backend.now() + self.shape.retrier)
+            known = await read_history(backend, KEYS, backend.now() + self.shape.call_timeout)
             goal = find_entry(known, known[0].revision if known else 0)
         except (CallTimeout, RevisionNotFound):
             return
@@ -182,7 +182,7 @@ class ConfigScenario(Scenario):
     async def _change(self, backend: Backend, name: str, decide: Transform) -> None:
         attempt = self._attempts.setdefault(name, Attempt())
         update = Update(
-            backend, KEYS, ChangeMetadata(name, name, 0.0), self.shape.keep, backend.now() + self.shape.retrier
+            backend, KEYS, ChangeMetadata(name, name, 0.0), self.shape.keep, backend.now() + self.shape.call_timeout
         )
         try:
             written = await update.apply(decide)
@@ -201,7 +201,7 @@ class ConfigScenario(Scenario):
         for level in self.shape.strangers:
             op: Op = Put(KEYS.field_key("level"), level.encode()) if level else Delete(KEYS.field_key("level"))
             try:
-                await backend.txn(Txn(then=(op,)), deadline=backend.now() + self.shape.retrier)
+                await backend.txn(Txn(then=(op,)), deadline=backend.now() + self.shape.call_timeout)
             except (CallTimeout, OutcomeUnknown):
                 pass
             await backend.sleep(until=backend.now() + self.shape.hold)
@@ -430,7 +430,7 @@ def build(seed: int) -> ConfigScenario:
         followers=chance.choice((1, 1, 2)),
         keep=chance.choice((1, 2, 3, 100)),
         hold=chance.choice((0.0, 0.0, 1.0)),
-        retrier=chance.choice((6.0, 60.0)),
+        call_timeout=chance.choice((6.0, 60.0)),
         rollouts=chance.choice(((), (), *ROLLOUTS)),
     )
     return ConfigScenario(RandomChoices(seed), shape, budget=chance.randrange(7))

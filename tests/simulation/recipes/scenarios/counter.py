@@ -30,12 +30,12 @@ class Shape:
     Attributes:
         programs: Number of coroutines of each client, which share one object.
         calls: Updates per coroutine.
-        retrier: Timeout of a call.
+        call_timeout: Timeout of a call.
     """
 
     programs: tuple[int, ...] = (1, 1)
     calls: int = 2
-    retrier: float = 10.0
+    call_timeout: float = 10.0
     swaps: bool = False
 
 
@@ -60,7 +60,7 @@ class CounterScenario(Scenario):
         backend, shape = client.backend, self.shape
         for _ in range(shape.calls):
             by = 2 ** next(self._steps)
-            deadline = backend.now() + shape.retrier
+            deadline = backend.now() + shape.call_timeout
             try:
                 reported = await self._change(number, by, deadline)
             except CallTimeout:
@@ -128,7 +128,7 @@ def build(seed: int) -> CounterScenario:
     shape = Shape(
         programs=chance.choice(((1, 1), (2, 1), (1, 1, 1), (2,))),
         calls=chance.choice((2, 3, 4)),
-        retrier=chance.choice((1.0, 10.0, 30.0)),
+        call_timeout=chance.choice((1.0, 10.0, 30.0)),
         swaps=chance.random() < 0.25,
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))

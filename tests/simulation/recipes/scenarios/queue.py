@@ -42,7 +42,7 @@ class Shape:
         producers: Number of jobs that each producer puts.
         pause: Seconds before each put.
         consumers: Number of coroutines of each consuming client.
-        retrier: Timeout of a take.
+        call_timeout: Timeout of a take.
         work: Seconds spent on each job.
         moods: What a consumer may do with a job: "ack", "nack", "later" or "drop".
         tries: Maximum number of attempts, if any.
@@ -65,7 +65,7 @@ class Shape:
     producers: tuple[int, ...] = (2,)
     pause: float = 0.0
     consumers: tuple[int, ...] = (1, 1)
-    retrier: float = 15.0
+    call_timeout: float = 15.0
     work: float = 1.0
     moods: tuple[str, ...] = ("ack",)
     tries: int | None = None
@@ -223,7 +223,7 @@ class QueueScenario(Scenario):
         while self._more_may_come():
             try:
                 job = await consumer.take(
-                    AcquireOptions(self.world.ttl, backend.now() + self.shape.retrier),
+                    AcquireOptions(self.world.ttl, backend.now() + self.shape.call_timeout),
                     lambda claim: JobBase(claim, self.shape.hold),
                 )
             except TimeoutError:

@@ -40,7 +40,7 @@ class Shape:
         sizes: Tokens per call, used in rotation.
         rest: Seconds between calls.
         rate: The rate and burst.
-        retrier: Timeout of a call, if any.
+        call_timeout: Timeout of a call, if any.
     """
 
     skews: tuple[float, ...] = (0.0, 0.0)
@@ -49,7 +49,7 @@ class Shape:
     sizes: tuple[int, ...] = (1,)
     rest: float = 0.0
     rate: Rate = PLAIN
-    retrier: float | None = None
+    call_timeout: float | None = None
 
 
 class Grant(NamedTuple):
@@ -109,7 +109,7 @@ class RateLimitScenario(Scenario):
         bucket = Asked(backend, NAME, shape.rate, lambda: self._wall(client, skew), salt)
         bucket.now, bucket.asked = self.world.clock.now, self._asked
         for number in range(1, shape.calls + 1):
-            deadline = None if shape.retrier is None else backend.now() + shape.retrier
+            deadline = None if shape.call_timeout is None else backend.now() + shape.call_timeout
             try:
                 taken = await bucket.take(self._size(number), deadline)
             except CallTimeout:
@@ -177,6 +177,6 @@ def build(seed: int) -> RateLimitScenario:
         sizes=chance.choice(((1,), (1,), (1, 3), (2,))),
         rest=chance.choice((0.0, 0.0, 0.3, 3.0)),
         rate=chance.choice((Rate(2.0, 3), Rate(0.5, 3), Rate(7.3, 5))),
-        retrier=chance.choice((None, None, 2.0, 20.0)),
+        call_timeout=chance.choice((None, None, 2.0, 20.0)),
     )
     return RateLimitScenario(RandomChoices(seed), shape, budget=chance.randrange(6))

@@ -30,13 +30,13 @@ class Shape:
         programs: Number of coroutines of each client, which share one object.
         calls: Calls per coroutine.
         blocks: Block sizes, used in rotation.
-        retrier: Timeout of a call.
+        call_timeout: Timeout of a call.
     """
 
     programs: tuple[int, ...] = (1, 1)
     calls: int = 3
     blocks: tuple[int, ...] = (1,)
-    retrier: float = 10.0
+    call_timeout: float = 10.0
 
 
 class SequenceScenario(Scenario):
@@ -57,7 +57,7 @@ class SequenceScenario(Scenario):
         for _ in range(self.shape.calls):
             highest = max(self._given, default=0)
             try:
-                ids = await blocks.reserve(size, backend.now() + self.shape.retrier)
+                ids = await blocks.reserve(size, backend.now() + self.shape.call_timeout)
             except CallTimeout:
                 self.timeouts += 1
                 continue
@@ -84,6 +84,6 @@ def build(seed: int) -> SequenceScenario:
         programs=chance.choice(((1, 1), (2, 1), (1, 1, 1), (2, 2))),
         calls=chance.choice((2, 3, 4)),
         blocks=chance.choice(((1,), (1,), (10,), (1, 3))),
-        retrier=chance.choice((1.0, 10.0, 30.0)),
+        call_timeout=chance.choice((1.0, 10.0, 30.0)),
     )
     return SequenceScenario(RandomChoices(seed), shape, budget=chance.randrange(6))
