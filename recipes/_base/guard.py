@@ -10,6 +10,7 @@ holder of a loss. `AsyncGuard` adds the remaining public methods.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import threading
 import warnings
@@ -36,6 +37,8 @@ logger = logging.getLogger("coord.lock")
 
 GENERATOR_POLL_SECONDS: Final = 0.005
 
+_serials: Final = itertools.count()
+
 
 class GuardBase:
     """Proof of ownership. Guards are returned by recipes and should not be instantiated directly."""
@@ -56,6 +59,7 @@ class GuardBase:
         self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self.name = name
+        self._serial = next(_serials)  # orders guards, even those that share a fencing token
         self._backend = backend
         self._ownership = ownership
         self._session = session = ownership.ticket.session

@@ -78,23 +78,33 @@ class Guarded(Contended[A]):
         raise NotImplementedError
 
     def __enter__(self) -> A:
-        caller = self._caller()
+        owner, runner = self._caller(), caller()  # they differ for a reentrant lock with a named owner
         guard = self._acquire(self._timeout)
         guard.__enter__()
         guard._kept_in = weakref.ref(self._held)
         # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.
-        self._held[guard] = self._entered[guard] = caller
+        self._held[guard], self._entered[guard] = owner, runner
         return guard
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        caller = self._caller()
         # FastAPI enters and leaves a block in different threads. The newest guard may then belong to a successor.
-        guard = self._entered.take(caller, lambda _: True, oldest=True)
+        guard = self._entered.take(caller(), lambda _: True, oldest=True)
         if guard is None:
             raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
         # As with `threading.Lock`, the block may have released the lock and acquired it again.
-        if guard not in self._held and (again := self._held.take(caller)) is not None:
-            again.release()
-        guard.__exit__(kind, error, trace)
+        again = None if guard in self._held else self._acquired_after(guard)
+        try:
+            if again is not None and not again.release() and error is None:
+                raise again._loss()
+        finally:
+            guard.__exit__(kind, error, trace)
+
+    def _acquired_after(self, guard: A) -> A | None:
+        """Return the caller's newest guard that is newer than `guard` and does not belong to another block."""
+        owner = self._caller()
+        for other, acquirer in reversed(self._held.copy().items()):
+            if acquirer == owner and other._serial > guard._serial and other not in self._entered:
+                return other
+        return None

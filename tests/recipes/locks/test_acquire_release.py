@@ -13,7 +13,7 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import LockTimeout, NotOwner
+from coord.errors import LockLost, LockTimeout, NotOwner
 from coord.ops import Get
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.semaphore import Semaphore
@@ -149,3 +149,36 @@ def test_a_block_may_release_its_lock_for_a_while() -> None:
         assert not places(place)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["rlock", "read lock"])
+def test_a_block_that_released_early_leaves_earlier_acquisitions_alone(kind: str) -> None:
+    with coord.connect("memory://") as client:
+        lock = KINDS[kind](client)
+        acquired = lock.acquire()
+        with lock as outer:
+            with lock as inner:
+                inner.release()
+            assert not outer.ended
+            outer.release()
+        assert not acquired.ended
+        lock.release()
+
+
+def test_a_block_reports_the_loss_of_a_lock_that_it_acquired_again() -> None:
+    with coord.connect("memory://") as client:
+        lock = client.lock("stock")
+        with pytest.raises(LockLost), lock:  # noqa: PT012  # leaving the block raises
+            lock.release()
+            client.delete(lock.acquire().key)
+
+
+def test_blocks_that_share_an_owner_each_release_their_own_guard() -> None:
+    with coord.connect("memory://") as client, ThreadPoolExecutor(1) as other:
+        lock = client.rlock("stock", owner="order-42")
+        with lock as first:
+            second = other.submit(lock.__enter__).result()
+        assert first.ended
+        assert not second.ended
+        other.submit(lock.__exit__, None, None, None).result()
+        assert not lock.locked()
