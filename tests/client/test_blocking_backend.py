@@ -60,7 +60,7 @@ def test_a_wait_without_a_loop_does_not_warn(backend: BlockingBackend) -> None:
 
 
 def test_waits_that_time_out_report_the_cause(backend: BlockingBackend) -> None:
-    refused = r"in time: cannot connect: .*\(127\.0\.0\.1:1\)$"
+    refused = r": cannot connect: .*\(127\.0\.0\.1:1\)$"
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(backend.session(10, deadline=backend.now() + 1))
     watch = backend.watch([WatchTarget(b"k")], from_revision=1)

@@ -30,7 +30,9 @@ def test_generated_messages_are_up_to_date(tmp_path):
     subprocess.run([ROOT / "tools" / "generate_protos.sh", tmp_path], check=True, env=environment)
     made = sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2.py*"))
     kept = sorted(
-        path.relative_to(ROOT) for folder in ("_wire", "server") for path in (ROOT / "coord" / folder).glob("*_pb2.py*")
+        path.relative_to(ROOT)
+        for folder in ("_wire", "server")
+        for path in (ROOT / "coord" / folder).rglob("*_pb2.py*")
     )
     assert made == kept
     assert [path for path in made if (tmp_path / path).read_text() != (ROOT / path).read_text()] == []

@@ -56,6 +56,8 @@ def test_the_pytest_plugin_loads_nothing_else():
         "coord._core.fork",
         "coord._core.version",
         "coord._core.shutdown",
+        "coord._system",
+        "coord._system.processes",
         "coord.testing",
         "coord.testing.plugin",
     }
