@@ -147,8 +147,11 @@ class Console:
 
     async def _route(self, request: Request, session: BrowserSession, path: str, params: dict[str, str]) -> Response:
         if request.method == "POST" and path == "login":
-            session.account = await self._accounts.log_in(params.get("user", ""), params.get("password", ""))
-            return RedirectResponse(_base(request) + "/", 303)
+            account = await self._accounts.log_in(params.get("user", ""), params.get("password", ""))
+            self._sessions.pop(session.id, None)  # another user may have planted or seen the old cookie
+            session = BrowserSession(account=account)
+            self._sessions[session.id] = session
+            return _redirect(request, session, "")
         if request.method == "POST" and path == "logout":
             session.account = None
             await self._release_accounts()
@@ -180,10 +183,7 @@ class Console:
             session = BrowserSession()
             self._sessions[session.id] = session
         await self._release_accounts()
-        response = RedirectResponse(f"{_base(request)}/{target}".removesuffix("?"), 303)
-        secure = request.scope["scheme"] == "https"
-        response.set_cookie(_cookie_name(request), session.id, path=_base(request) + "/", httponly=True, secure=secure)
-        return response
+        return _redirect(request, session, target)
 
     async def _release_accounts(self) -> None:
         self._sessions = {name: session for name, session in self._sessions.items() if not session.expired}
@@ -237,6 +237,14 @@ def _cookie_name(request: Request) -> str:
     """Browsers share cookies between ports, so consoles on one host need different names."""
     port = request.headers["host"].rpartition(":")[2]
     return f"coord-console-{port if port.isdigit() else 'default'}"
+
+
+def _redirect(request: Request, session: BrowserSession, target: str) -> Response:
+    """Redirect to a page, and set the session cookie."""
+    response = RedirectResponse(f"{_base(request)}/{target}".removesuffix("?"), 303)
+    secure = request.scope["scheme"] == "https"
+    response.set_cookie(_cookie_name(request), session.id, path=_base(request) + "/", httponly=True, secure=secure)
+    return response
 
 
 async def _read_form(request: Request) -> dict[str, str]:

@@ -21,6 +21,7 @@ TAIL_LENGTH: Final = 5000
 
 _BACKFILL: Final = 200  # revisions to replay, so that a new console has something to show
 _MAX_KEY: Final = 2000
+_PERMISSION_INTERVAL: Final = 2.0
 
 KeyRange = tuple[bytes, bytes]
 """A first key and a range end, as in etcd: an empty end means one key, and a zero byte means no end."""
@@ -91,7 +92,7 @@ class Feed:
                 return
 
     async def run(self) -> None:
-        """Watch until cancelled. The client resumes after an outage; only compaction or data loss starts over."""
+        """Watch until cancelled. The client resumes after an outage; compaction or new permissions start over."""
         backfill = _BACKFILL
         while True:
             try:
@@ -114,9 +115,23 @@ class Feed:
         async with asyncio.TaskGroup() as group:
             for start, end in self.ranges:
                 group.create_task(self._watch(start, end, max(1, self._start + 1 - backfill)))
+            group.create_task(self._check_permissions())
             prefixes = [start for start, _ in self.ranges] if self.restricted else [b""]
             await asyncio.wait([group.create_task(self.locks.scan(prefixes))], timeout=PATIENCE)
             self.started.set()
+
+    async def _check_permissions(self) -> None:
+        """Raise when the user's permissions change. Servers check them only when a watch is created."""
+        while self._user is not None:
+            await asyncio.sleep(_PERMISSION_INTERVAL)
+            try:
+                ranges = await self._readable()
+            except PermissionDenied:
+                raise
+            except CoordError:
+                continue  # the watch resumes after an outage without losing events
+            if ranges != self.ranges:
+                raise PermissionDenied(f"the permissions of user {self._user!r} have changed")
 
     async def _readable(self) -> list[KeyRange]:
         """Return the key ranges that the user's roles can read, relative to the namespace."""

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from coord import aio
 from coord.errors import PermissionDenied
 from coord.types import EventKind, KeyValue, LockGraph, LockWait, WatchEvent
 
+N = TypeVar("N")
+T = TypeVar("T")
+
 _SEMAPHORES: Final = b"coord/semaphores/"
+_CONCURRENCY: Final = 100
 
 
 class LockIndex:
@@ -31,17 +37,24 @@ class LockIndex:
 
     async def scan(self, prefixes: Iterable[bytes]) -> None:
         """Add the contenders that existed before the watch began."""
-        complete = False
         with suppress(PermissionDenied):
             self._add([item async for item in self._client.scan(_SEMAPHORES)])
-            inventory = await self._client.inventory(timeout=None)
-            self._add(_items_of(inventory.graph))
-            complete = inventory.complete
-        for prefix in () if complete else prefixes:
-            with suppress(PermissionDenied):
-                self._add(_items_of(await self._client.lock_graph(prefix, timeout=None)))
+        try:
+            self._add(await self._read_through_leases())
+        except PermissionDenied:
+            for prefix in prefixes:
+                with suppress(PermissionDenied):
+                    items = self._client.scan(prefix, timeout=None)
+                    self._add([item async for item in items if _names_lease(item.key, item.lease)])
         self._deleted.clear()
         self.complete = True
+
+    async def _read_through_leases(self) -> list[KeyValue]:
+        """Read all contenders without listing the store. Unlike `inventory`, this inspects any number of leases."""
+        client = self._client
+        leases = await _read_all(await client.lease.list(), partial(client.lease.time_to_live, keys=True, timeout=None))
+        keys = [key for lease in leases for key in lease.keys if _names_lease(key, lease.id)]
+        return [item for item in await _read_all(keys, partial(client.get, timeout=None)) if item is not None]
 
     def _add(self, items: Iterable[KeyValue]) -> None:
         self._items = {item.key: item for item in items if item.key not in self._deleted} | self._items
@@ -50,8 +63,7 @@ class LockIndex:
     def apply(self, event: WatchEvent) -> None:
         """Record an event, if it may concern a lock."""
         item = event.item
-        names_lease = item.lease and item.key.rpartition(b"/")[2].startswith(b"%x" % item.lease)
-        if event.kind is EventKind.PUT and (names_lease or item.key.startswith(_SEMAPHORES)):
+        if event.kind is EventKind.PUT and (_names_lease(item.key, item.lease) or item.key.startswith(_SEMAPHORES)):
             self._items[item.key] = item
         else:
             if not self.complete:
@@ -75,6 +87,12 @@ class LockIndex:
         return self._cycles
 
 
-def _items_of(graph: LockGraph) -> list[KeyValue]:
-    contenders = (each for lock in graph.locks for each in lock.contenders)
-    return [KeyValue(each.key, each.owner.raw, each.create_revision, lease=each.lease) for each in contenders]
+def _names_lease(key: bytes, lease: int) -> bool:
+    return bool(lease) and key.rpartition(b"/")[2].startswith(b"%x" % lease)
+
+
+async def _read_all(names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:
+    found: list[T] = []
+    for start in range(0, len(names), _CONCURRENCY):
+        found += await asyncio.gather(*map(read, names[start : start + _CONCURRENCY]))
+    return found

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, TypeVar
 from coord import aio
 from coord.console.account import Account
 from coord.console.formatting import encode_params, to_bytes
-from coord.console.masking import clip
+from coord.console.masking import MASK, clip
 from coord.errors import UsageError
 
 T = TypeVar("T")
@@ -157,5 +157,7 @@ View = Callable[[PageRequest], Awaitable[dict[str, Any]]]
 
 
 def command(*words: object) -> str:
-    """Format a `coord` command line."""
-    return shlex.join(["coord", *(clip(word, 200) for word in words)])
+    """Format a `coord` command line. Return an empty string if a word cannot be shown exactly as it is."""
+    texts = [str(word) for word in words]
+    exact = all(len(text) <= 200 and text.isprintable() and MASK not in text for text in texts)
+    return shlex.join(["coord", *texts]) if exact else ""

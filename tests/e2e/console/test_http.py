@@ -181,13 +181,16 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         client.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
         client.put("ana/note", "for-ana")
         contend(client, lease := client.lease.grant(600).id, "classified", "host", 1)
+        contend(client, client.lease.grant(600).id, "ana/her-lock", "host", 2)
         client.auth.enable()
 
     with serve(server.endpoint) as url, ExitStack() as stack:
 
         def log_in(user: str, password: str) -> httpx2.Client:
             browser = stack.enter_context(httpx2.Client(base_url=url.partition("?")[0], follow_redirects=True))
-            browser.post("login", data=hidden_fields(browser.get(url).text) | {"user": user, "password": password})
+            form, before = hidden_fields(browser.get(url).text), dict(browser.cookies)
+            browser.post("login", data=form | {"user": user, "password": password})
+            assert httpx2.get(browser.base_url, cookies=before).status_code == 401
             return browser
 
         root = log_in("root", "root-password")
@@ -199,6 +202,7 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         ana = log_in("ana", "ana-password")
         until(lambda: "for-ana" in loaded(ana, "tail"), "ana sees her events")
         assert watchers() == 2
+        assert "her-lock" in loaded(ana, "locks")
         for path in ("locks", "keys", "tail", "cluster"):
             assert "classified" in loaded(root, path)
         for path in PAGES.values():
@@ -209,6 +213,11 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         assert ana.post("actions/revoke", data=form).status_code == 403
         assert ana.post("logout", data=form).status_code == 401
         until(lambda: watchers() == 1, "ana's watch has ended")
+        ana = log_in("ana", "ana-password")
+        until(lambda: watchers() == 2, "ana is watching again")
+        with coord.connect(server.endpoint, user="root", password="root-password") as client:
+            client.auth.revoke_role("ana", "ana")
+        until(lambda: watchers() == 1 and ana.get("tail").status_code == 403, "ana has lost access")
 
 
 def test_the_command_in_a_dialog_has_the_same_effect(store):
@@ -220,3 +229,10 @@ def test_the_command_in_a_dialog_has_the_same_effect(store):
     assert "leased" in run([sys.executable, "-m", "coord", "lease", "list"])
     run([sys.executable, "-m", *shown.split()])
     assert store.get("leased") is None
+
+
+def test_a_dialog_offers_no_command_that_would_store_another_value(store):
+    changes = {"a&value=1": True, "password&value=1": False, "a&value=" + "x" * 300: False, "a&value=%1b": False}
+    with mounted(store) as browser:
+        for change, offered in changes.items():
+            assert ("data-copy" in loaded(browser, f"actions/save-field?name=/app/&field={change}")) == offered
