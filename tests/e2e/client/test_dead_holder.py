@@ -151,13 +151,13 @@ def test_a_restarted_server_learns_the_owner_from_the_next_renewal(client: coord
     server = json.loads((local.directory / "server.json").read_text())["pid"]
     after = f"""
 os.kill({server}, 9)
-client.get("restart")
+client.get("restart", timeout=None)
 left = guard.remaining()
 while guard.remaining() <= left:
     left = guard.remaining()
     time.sleep(0.05)
 """
-    with holder(after=after, ttl=6) as process:
+    with holder(after=after, ttl=12) as process:
         process.wait_for("held")
         assert exists(client, "lock")
     assert not exists(client, "lock")

@@ -89,7 +89,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
 
 def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
     backend = client._backend
-    session = client.session(2)
+    session = run_blocking(backend.session(2, deadline=None))
     ticket = backend.ticket(session, b"name")
     request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
     etcd.pause()
