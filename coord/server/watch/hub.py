@@ -105,10 +105,11 @@ class WatchHub:
         watcher.next_revision = revision
 
     def revisions_skipped(self, first: int) -> None:
-        """Make all watchers catch up after the store has skipped the revisions starting at `first`."""
+        """Make watchers catch up after the store has skipped the revisions starting at `first`."""
         for stream in self.streams:
             for watcher in stream.watchers.values():
-                if watcher.synced:
+                # Catching up would lower a start revision that is still in the future.
+                if watcher.synced and watcher.next_revision <= self._store.revision + 1:
                     self._fall_behind(watcher, max(first, watcher.next_revision))
                     self.lagging[watcher] = None
         for call in self.on_work:

@@ -8,6 +8,7 @@ import pytest
 
 from coord.server.mvcc.records import encode_event
 from coord.server.runtime.steps import STEP
+from coord.server.storage.backend import Bucket
 from coord.server.watch.catch_up import BYTES_PER_RESPONSE
 from coord.server.watch.stream import NO_DELETE
 from tests.server.invariants import check_hub
@@ -189,3 +190,19 @@ def test_catching_up_serves_all_watchers_in_turn(watched):
     while len(near) < 2:
         next(steps)
     assert len(far) < 4
+
+
+@pytest.mark.parametrize(("start", "expected"), [(0, [2, 3, 4, 5, 6]), (3, [3, 4, 5, 6]), (4, [4, 5, 6]), (6, [6])])
+def test_a_watcher_keeps_its_start_revision_when_a_snapshot_is_installed(watched, start, expected):
+    leader, stream = Watched(), watched.open()
+    stream.create(create(b"k", start_revision=start))
+    for _ in range(2):
+        leader.put(b"k")
+    for key, record in leader.backend.scan(Bucket.KEY):
+        watched.backend.put(Bucket.KEY, key, record)
+    watched.store.adopt(leader.store)
+    watched.hub.revisions_skipped(2)
+    watched.settle()
+    for _ in range(3):
+        watched.put(b"k")
+    assert [event.kv.mod_revision for response in responses(stream) for event in response.events] == expected
