@@ -15,6 +15,9 @@ StrPath = str | os.PathLike[str]
 IOV_MAX = 1024
 """The most buffers that `write_at` accepts."""
 
+REPLACES_OPEN_FILES = sys.platform != "win32"
+"""Whether a rename can replace a file that is open."""
+
 SPARSE_MAPS = sys.platform != "win32"
 """Whether a memory map can be larger than its file. Windows extends the file to the size of the map."""
 

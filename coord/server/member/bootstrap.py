@@ -249,5 +249,4 @@ def finish_installation(files: Files, directory: DataDir, backend: LmdbBackend, 
         with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
             position = incoming.applied
         if position == (mark.index, mark.term):
-            files.replace_database(directory.incoming, directory.db)
-            backend.reopen(files, directory.db)
+            backend.reopen(files, directory.db, directory.incoming)

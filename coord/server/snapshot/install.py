@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from coord._system.files import REPLACES_OPEN_FILES
 from coord._wire.statuses import STOPPED, Refused
 from coord.server.member.flusher import Flusher
 from coord.server.member.replica import Replica
@@ -64,8 +65,9 @@ async def install(
             return
         try:
             ready = await logged
-            await worker.call(partial(files.replace_database, directory.incoming, directory.db))
-            backend.reopen(files, directory.db)
+            if REPLACES_OPEN_FILES:  # keeps the directory syncs off the event loop
+                await worker.call(partial(files.replace_database, directory.incoming, directory.db))
+            backend.reopen(files, directory.db, None if REPLACES_OPEN_FILES else directory.incoming)
             flusher.snapshot_installed(mark.index)
             replica.finish_restore(ready, loaded)
         except asyncio.CancelledError:

@@ -261,10 +261,15 @@ class LmdbBackend:
         """True while a `DatabaseReader` is open."""
         return bool(self._readers)
 
-    def reopen(self, files: Files, directory: Path) -> None:
-        """Switch to the database that has replaced this one in `directory`. Unflushed changes are dropped."""
+    def reopen(self, files: Files, directory: Path, source: Path | None = None) -> None:
+        """Switch to the database that has replaced this one in `directory`. Unflushed changes are dropped.
+
+        With `source`, the replacement is moved from there while this database is closed.
+        """
         map_size = self._environment.info()["map_size"]
         self.close()
+        if source is not None:
+            files.replace_database(source, directory)
         # The whole state machine holds references to this object, so it adopts the new backend's fields.
         vars(self).update(vars(self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)))
 

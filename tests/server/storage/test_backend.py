@@ -14,7 +14,7 @@ from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedF
 from coord.server.storage.files import RealFiles
 from coord.server.storage.flush import FlushJob
 from coord.server.storage.lmdb_backend import LmdbBackend
-from coord.server.storage.reading import CHUNK
+from coord.server.storage.reading import CHUNK, CHUNK_BYTES
 from tests.support.faulty_files import DATABASE, Fault, FaultyFiles, LossyFiles
 
 KEY, LEASE, META = Bucket.KEY, Bucket.LEASE, Bucket.META
@@ -352,3 +352,34 @@ def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bo
     after = LmdbBackend.open(files.crash(), tmp_path)
     assert (after.applied == (0, 0)) == lost
     after.close()
+
+
+def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBackend) -> None:
+    for number in range(5):
+        backend.put(KEY, _key(number), bytes(CHUNK_BYTES // 2))
+    backend.seal(1, 1)
+    backend.flush()
+    with backend.database_reader() as reader:
+        chunks = [[key[-1] for key, _ in chunk] for chunk in reader.chunks(KEY)]
+    assert chunks == [[0, 1], [2, 3], [4]]
+
+
+def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_path: Path) -> None:
+    _fill(backend, range(3), 1)
+    backend.flush()
+    before = set(tmp_path.iterdir())
+    with backend.database_reader():
+        backend.copy_without_free_pages()
+        assert not backend.adopt_copy()
+    assert set(tmp_path.iterdir()) == before
+    assert backend.get(KEY, _key(2)) == b"v2"
+
+
+def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path: Path) -> None:
+    (source := tmp_path / "source").mkdir()
+    with closing(LmdbBackend.open(RealFiles(), source)) as other:
+        _fill(other, range(1), 7)
+        other.flush()
+    _fill(backend, range(5), 1)
+    backend.reopen(RealFiles(), tmp_path, source)
+    assert (backend.applied, list(backend.scan(KEY))) == ((7, 1), [(_key(0), b"v0")])
