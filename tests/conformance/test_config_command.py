@@ -81,7 +81,7 @@ def test_the_history_is_kept_as_long_as_asked(run: Run, client: coord.Client) ->
         (("set", "/app/", "level"), 2, "not FIELD=VALUE"),
         (("set", "/app/", "a//b=1"), 2, "not FIELD=VALUE"),
         (("set", "/app/", "a=1", "a/b=1"), 1, "a/b is below a field"),
-        (("set", "", "a=1"), 2, "the prefix"),
+        (("set", "", "a=1"), 2, "prefix must not be empty"),
         (("rollback", "/app/", "7777"), 1, "the history has no revision 7777"),
         (("diff", "/app/", "7777"), 1, "the history has no revision 7777"),
     ],

@@ -193,7 +193,7 @@ def test_an_invalid_idle_time_is_reported_without_a_traceback(
     monkeypatch.setenv("COORD_LOCAL_IDLE", "5m")
     local.directory.mkdir(mode=0o700)
     (local.directory / "server.log").write_text("what went wrong yesterday\n")
-    with pytest.raises(LocalServerError, match=":\nCOORD_LOCAL_IDLE must be a number of seconds, not '5m'"):
+    with pytest.raises(LocalServerError, match=":\nCOORD_LOCAL_IDLE must be a number of seconds, got '5m'"):
         local.ensure()
 
 
