@@ -237,6 +237,14 @@ class LocalServer:
             raise LocalServerError(
                 f"cannot create the directory {self.directory} of the local server: {error}"
             ) from error
+        self.check_directory()
+
+    def check_directory(self) -> None:
+        """Check that no other user can reach the server or put a socket in its place.
+
+        Raises:
+            LocalServerError: If the directory belongs to another user or is accessible to others.
+        """
         if not self.directory.is_dir() or not files.is_own(self.directory):
             raise LocalServerError(f"{self.directory} is not a directory of this user; set COORD_LOCAL_DIR to another")
         if not files.is_private(self.directory):

@@ -109,7 +109,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     Raises:
         UsageError: If the URL is malformed.
         NotConfigured: If no endpoint is given and a local server is not allowed here.
-        LocalServerError: If an embedded server could not start.
+        LocalServerError: If an embedded server could not start, or the local server's directory is not private.
     """
     use_variables = False
     if url is None:
@@ -119,6 +119,8 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     if url is None:
         check_allowed()
         local = LocalServer()
+        if os.path.lexists(local.socket_path):  # otherwise it is checked when the server is started
+            local.check_directory()
         warn_local_server(local.directory)
         return ServerAddress(local.url, local=local)
     if not isinstance(url, str):

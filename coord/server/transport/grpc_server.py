@@ -46,6 +46,9 @@ _ACCEPT_RETRY_S = 1.0
 _FIRST_BYTES_TIMEOUT_S = 60.0
 """How long a client may take to begin the TLS handshake."""
 
+_ADMISSIONS_MAX = 64
+"""On Windows any user can connect to a local socket's port, and the loop fails with more than 512 sockets."""
+
 
 class GrpcServer:
     """A gRPC server for one handler table. Must be created, started and stopped on the same event loop.
@@ -165,6 +168,8 @@ class GrpcServer:
     async def _accept(self, listener: _Listener, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
+            while local_sockets.needs_admission(listening) and len(self._accepting) > _ADMISSIONS_MAX:
+                await asyncio.wait(self._accepting, return_when=asyncio.FIRST_COMPLETED)
             try:
                 client, _ = await loop.sock_accept(listening)
             except OSError as error:

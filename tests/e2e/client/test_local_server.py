@@ -7,6 +7,7 @@ import json
 import os
 import random
 import signal
+import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -202,6 +203,17 @@ def test_a_directory_accessible_to_others_is_refused(tmp_path: Path) -> None:
     open_to_all.mkdir(mode=0o755)
     with pytest.raises(LocalServerError, match="chmod 700"):
         LocalServer(open_to_all).ensure()
+
+
+@pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
+def test_a_socket_that_another_user_may_have_created_is_refused(local: LocalServer) -> None:
+    local.directory.mkdir()
+    local.directory.chmod(0o777)
+    with socket.socket(socket.AF_UNIX) as impostor:
+        impostor.bind(str(local.socket_path))
+        impostor.listen()
+        with pytest.raises(LocalServerError, match="chmod 700"):
+            coord.connect()
 
 
 BLOCKING: dict[str, Callable[[coord.Client], object]] = {

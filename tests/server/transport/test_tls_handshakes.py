@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 
+from coord._system import local_sockets
 from coord._wire import frames
 from coord.server.config.security import Security
 from coord.server.config.urls import Url
@@ -106,3 +107,29 @@ def test_nothing_is_answered_before_the_address_is_verified(
         await server.stop(0)
 
     asyncio.run(main())
+
+
+def test_few_connections_await_admission_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Windows any user can open them, and the loop fails with more than 512 sockets."""
+    waiting: list[socket.socket] = []
+
+    async def admit(_listening: socket.socket, accepted: socket.socket) -> None:
+        waiting.append(accepted)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(local_sockets, "needs_admission", lambda _: True)
+    monkeypatch.setattr(local_sockets, "admit", admit)
+
+    async def main() -> None:
+        server = GrpcServer(Table([]), receive_bytes_max=1000, keepalive=KeepalivePolicy())
+        url = server.listen(Url("http", "127.0.0.1", 0))
+        strangers = [socket.create_connection(("127.0.0.1", url.port)) for _ in range(120)]
+        await server.start()
+        for _ in range(500):
+            await asyncio.sleep(0)
+        await server.stop(1)
+        for stranger in strangers:
+            stranger.close()
+
+    asyncio.run(main())
+    assert 0 < len(waiting) <= 100
