@@ -31,7 +31,7 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
             check_range(request)
             return rpc_pb2.RangeResponse.FromString(machine.sm.range(request))
         case "time_to_live":
-            return machine.sm.lease_time_to_live(request)
+            return finish(machine.sm.lease_time_to_live(request))
         case "hash_kv":
             return finish(machine.sm.hash_kv_steps(request.revision))
         case "put":

@@ -123,10 +123,10 @@ class LeaseApi:
         """
         return after(self._replica.read_barrier(), lambda: self._leases(ctx))
 
-    def _leases(self, ctx: Context) -> rpc_pb2.LeaseLeasesResponse:
+    def _leases(self, ctx: Context) -> Any:
         if self._auth.enabled:
             self._auth.check_leases(ctx.identity, self._lessor.ids())
-        return self._state.lease_leases()
+        return self._replica.scheduler.run(self._state.lease_leases())
 
     async def keep_alive(self, ctx: Context, stream: CallStream) -> None:
         """Renew leases, with one response for each request, until the client closes its side of the stream.

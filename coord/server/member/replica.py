@@ -33,7 +33,7 @@ from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, Ready
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Metrics
-from coord.server.runtime.pending import Chained, Pending
+from coord.server.runtime.pending import Chained, Pending, after
 from coord.server.runtime.scheduler import APPLY, Scheduler
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.runtime.timers import Periodic
@@ -654,7 +654,7 @@ class Replica:
         self.fail_pending()
 
 
-def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T]:
+def answer_as_leader(replica: Replica, answer: Callable[[], Steps[Any]]) -> Any:
     """Respond once this member's leadership is confirmed: immediately if possible, otherwise through a `Pending`.
 
     A leader that was paused or partitioned does not know what its successor has renewed.
@@ -663,10 +663,9 @@ def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T
         Refused: If this member is not the leader, or the replica has stopped.
     """
 
-    def confirmed() -> T:
+    def confirmed() -> Any:
         if not replica.state.lessor.primary:
             raise Refused(NO_LEADER)
-        return answer()
+        return replica.scheduler.run(answer())
 
-    barrier = replica.read_barrier()
-    return confirmed() if barrier is None else barrier.map(lambda _: confirmed())
+    return after(replica.read_barrier(), confirmed)

@@ -11,6 +11,7 @@ from heapq import merge
 from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
+Sortable = TypeVar("Sortable", bytes, tuple[float, int])
 
 Steps: TypeAlias = Generator[int, None, T]
 
@@ -33,7 +34,7 @@ def finish(steps: Steps[T]) -> T:
             return result
 
 
-def sorted_steps(items: list[bytes]) -> Steps[Iterator[bytes]]:
+def sorted_steps(items: list[Sortable]) -> Steps[Iterator[Sortable]]:
     """Sort `items` in runs. The returned iterator merges them, at one unit per item."""
     runs = []
     for at in range(0, len(items), 4 * STEP):

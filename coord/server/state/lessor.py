@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, MutableSet
+from collections.abc import Iterator, Mapping, MutableSet
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, Final
@@ -23,7 +23,7 @@ from sortedcontainers import SortedList, SortedSet
 from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 from coord.server.mvcc.records import read_varint, varint
 from coord.server.runtime.invariant import invariant
-from coord.server.runtime.steps import Steps
+from coord.server.runtime.steps import Steps, sorted_steps
 from coord.server.storage.backend import Backend, Bucket
 
 MAX_TTL: Final = 9_000_000_000
@@ -271,9 +271,17 @@ class Lessor:
         return lease is not None and (lease_id in self._revoking or lease.expiry <= now - self._paused_seconds)
 
     def ids(self) -> list[int]:
-        """Return all leases, nearest expiry first."""
-        leases = filter(None, map(self._get, self._leases))
-        return [lease.id for lease in sorted(leases, key=lambda lease: (lease.expiry, lease.id))]
+        """Return the IDs of all leases."""
+        return list(self._leases)
+
+    def by_expiry(self, ids: list[int]) -> Steps[Iterator[tuple[float, int]]]:
+        """Sort leases, nearest expiry first. A lease that ends in the meantime counts as expired."""
+        pairs = []
+        for lease_id in ids:
+            lease = self._get(lease_id)
+            pairs.append((lease.expiry if lease else 0.0, lease_id))
+            yield 2
+        return (yield from sorted_steps(pairs))
 
     # --- restoring
 

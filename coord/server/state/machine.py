@@ -21,7 +21,7 @@ from coord.server.mvcc.hash import hash_steps
 from coord.server.mvcc.records import varint
 from coord.server.mvcc.store import Store
 from coord.server.runtime.invariant import invariant
-from coord.server.runtime.steps import Steps, finish
+from coord.server.runtime.steps import Steps, finish, sorted_steps
 from coord.server.state import ranges
 from coord.server.state.alarms import Alarms
 from coord.server.state.auth import AuthStore, Logins
@@ -235,25 +235,34 @@ class StateMachine:
         response: pb.TxnResponse = _with_header(found, header)
         return response
 
-    def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
-        """Return the remaining and granted TTLs. The TTL is -1 if the lease does not exist."""
+    def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> Steps[pb.LeaseTimeToLiveResponse]:
+        """Return the remaining and granted TTLs as of this call. The TTL is -1 if the lease does not exist."""
         response = pb.LeaseTimeToLiveResponse.FromString(self.header_field())
-        response.ID = request.ID
-        if request.ID not in self.lessor:
-            response.TTL = -1
-            return response
-        response.TTL = int(self.lessor.remaining(request.ID, self._now()))
-        response.grantedTTL = self.lessor.granted_ttl(request.ID)
-        if request.keys:
-            response.keys.extend(sorted(self.lessor.keys_of(request.ID)))
-        return response
+        response.ID, response.TTL = request.ID, -1
+        if exists := request.ID in self.lessor:
+            response.TTL = int(self.lessor.remaining(request.ID, self._now()))
+            response.grantedTTL = self.lessor.granted_ttl(request.ID)
+        keys = self.lessor.keys_of(request.ID) if exists and request.keys else []
 
-    def lease_leases(self) -> pb.LeaseLeasesResponse:
-        """Return all leases, nearest expiry first."""
-        response = pb.LeaseLeasesResponse.FromString(self.header_field())
-        for lease_id in self.lessor.ids():
-            response.leases.add(ID=lease_id)
-        return response
+        def add_keys() -> Steps[pb.LeaseTimeToLiveResponse]:
+            for key in (yield from sorted_steps(keys)):
+                response.keys.append(key)
+                yield 1
+            return response
+
+        return add_keys()
+
+    def lease_leases(self) -> Steps[pb.LeaseLeasesResponse]:
+        """Return the leases that exist as of this call, nearest expiry first."""
+        response, ids = pb.LeaseLeasesResponse.FromString(self.header_field()), self.lessor.ids()
+
+        def add_leases() -> Steps[pb.LeaseLeasesResponse]:
+            for _, lease_id in (yield from self.lessor.by_expiry(ids)):
+                response.leases.add(ID=lease_id)
+                yield 1
+            return response
+
+        return add_leases()
 
     def renew_lease(self, lease_id: int) -> int:
         """Renew a lease. The TTL is 0 if it does not exist or has expired. The lessor must be primary."""

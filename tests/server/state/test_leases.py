@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord._wire import rpc_pb2 as pb
+from coord.server.runtime.steps import finish
 from tests.server.state.machine import Machine
 
 
@@ -18,7 +19,7 @@ def keep_alive(machine: Machine, lease: int) -> int:
 
 
 def time_to_live(machine: Machine, lease: int, keys: bool = False) -> pb.LeaseTimeToLiveResponse:
-    return machine.sm.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=lease, keys=keys))
+    return finish(machine.sm.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=lease, keys=keys)))
 
 
 def test_an_expired_lease_keeps_its_keys_until_it_is_revoked(machine):

@@ -98,9 +98,9 @@ def test_an_id_granted_again_is_not_due_at_its_old_time(lessor):
 def test_leases_are_listed_nearest_expiry_first(lessor):
     for lease, ttl in ((1, 50), (2, 10), (3, 30)):
         lessor.grant(lease, ttl, 0.0)
-    assert lessor.ids() == [2, 3, 1]
+    assert [each for _, each in finish(lessor.by_expiry(lessor.ids()))] == [2, 3, 1]
     lessor.renew(3, 25.0)
-    assert lessor.ids() == [2, 1, 3]
+    assert [each for _, each in finish(lessor.by_expiry(lessor.ids()))] == [2, 1, 3]
 
 
 # --- pauses

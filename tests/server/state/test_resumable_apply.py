@@ -125,3 +125,15 @@ def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     with refusal(txn.RESPONSE_TOO_LARGE):
         machine.delete(**ALL, prev_kv=True)
     assert machine.keys() == []
+
+
+def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> None:
+    machine, backend = filled()
+    for lease in range(2, KEYS + 1):
+        machine.grant(lease)
+    keys, leases = pb.LeaseTimeToLiveRequest(ID=1, keys=True), machine.sm.lease_leases
+    assert len(list(backend.pauses(machine.sm.lease_time_to_live(keys)))) >= KEYS // STEP
+    assert len(list(backend.pauses(leases()))) >= KEYS // STEP
+    started = machine.sm.lease_time_to_live(keys), leases()
+    machine.apply(lease_revoke=pb.LeaseRevokeRequest(ID=1))
+    assert (len(finish(started[0]).keys), len(finish(started[1]).leases)) == (KEYS, KEYS)

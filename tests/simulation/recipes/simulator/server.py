@@ -102,7 +102,9 @@ class SimServer:
 
     def time_to_live(self, lease: int) -> LeaseInfo:
         """The remaining time of a lease."""
-        return convert.lease_info(self.machine.lease_time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=False)))
+        return convert.lease_info(
+            finish(self.machine.lease_time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=False)))
+        )
 
     def revoke(self, lease: int) -> None:
         """Revoke a lease and delete its keys.
