@@ -98,6 +98,7 @@ else:
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
             self._pipe: int | None = None
             if sys.platform == "linux":
+                launch.adopt_orphans()
                 arguments = ["-I", "-S", launch.__file__, "run", str(os.getpid())]
                 self._process = subprocess.Popen([sys.executable, *arguments, *command], env=environment)
             else:
@@ -126,7 +127,21 @@ else:
             if self._pipe is not None:
                 os.close(self._pipe)
                 self._pipe = None
+            if code < 0:
+                _kill_orphans()
             return 128 - code if code < 0 else code
+
+    def _kill_orphans() -> None:
+        """Kill what a killed supervisor left running. Other sessions are spared, because the local server has one."""
+        import psutil
+
+        killed: set[psutil.Process] = set()
+        while left := set(psutil.Process().children(recursive=True)) - killed:
+            killed |= left
+            for process in left:
+                with contextlib.suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
+                    if os.getsid(process.pid) == os.getsid(0):
+                        process.kill()
 
     def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Like `subprocess.Popen`, but the process is killed if this one dies."""

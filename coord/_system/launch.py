@@ -165,7 +165,7 @@ if sys.platform == "linux":
             self._lease = lease
             self._parent = parent
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
-            _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+            adopt_orphans()
             _signal_on_death(parent, KILL_ALL)
             me = os.getpid()
             self._command = os.fork()
@@ -292,6 +292,11 @@ def _start_watchdog(parent: int, number: int) -> None:
         os.kill(watched, number)
     finally:
         os._exit(0)
+
+
+def adopt_orphans() -> None:
+    """Make this process the parent of its orphaned descendants. Linux only."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def _prctl(option: int, value: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -187,6 +188,21 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
             after = client.get(instance.key)
     assert after is not None
     assert after.create_revision == before.create_revision
+
+
+def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coord.Client) -> None:
+    command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
+    with actors.coord("lock", "lock", "--", *command) as process:
+        process.wait_for("running")
+        supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
+        try:
+            supervisor.kill()
+            with client.lock("lock", timeout=PATIENCE):
+                until(lambda: not any(alive(each.pid) for each in commands), "the exit of the descendants")
+        finally:
+            for each in commands:
+                with contextlib.suppress(psutil.Error):
+                    each.kill()
 
 
 @pytest.mark.parametrize("supervisor_dies", [False, True])
