@@ -21,13 +21,13 @@ from tests.support.direct_backend import DirectBackend, Place
 class Client(DirectBackend):
     """A client with transactions."""
 
-    stm: Any = Recipes.stm
+    stm: Any = Recipes.stm  # pyright: ignore[reportAttributeAccessIssue]  # its self is a protocol
 
 
 class AsyncClient(DirectBackend):
     """An asyncio client with transactions."""
 
-    stm: Any = AsyncRecipes.stm
+    stm: Any = AsyncRecipes.stm  # pyright: ignore[reportAttributeAccessIssue]  # its self is a protocol
 
 
 def value(place: Place, key: bytes) -> bytes | None:

@@ -101,7 +101,7 @@ class GrpcServer:
         self._handshake_lock = asyncio.Lock()
         self._stopping = False
         self._certificates: Certificates | None = None
-        self._connections: set[Connection | HttpConnection] = set()
+        self._connections: dict[Connection | HttpConnection, None] = {}  # ordered, so that simulations repeat
         self._no_connections = asyncio.Event()
         self._no_connections.set()
 
@@ -240,7 +240,7 @@ class GrpcServer:
 
     def connection_opened(self, connection: Connection | HttpConnection) -> None:
         """Register a new connection."""
-        self._connections.add(connection)
+        self._connections[connection] = None
         self._no_connections.clear()
         reason = self._certificates.rejection(connection.transport) if self._certificates is not None else ""
         if reason:
@@ -253,7 +253,7 @@ class GrpcServer:
 
     def connection_closed(self, connection: Connection | HttpConnection) -> None:
         """Unregister a closed connection."""
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
         if not self._connections:
             self._no_connections.set()
 

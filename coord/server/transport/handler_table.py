@@ -121,7 +121,7 @@ class Table:
         self.slow_seconds = slow_seconds
         self.serving = True
         self.client_versions: Counter[str] = Counter()
-        self._streams: set[Context] = set()
+        self._streams: dict[Context, None] = {}  # ordered, so that simulations repeat
 
     def __iter__(self) -> Iterator[Row]:
         return iter(self.rows.values())
@@ -168,7 +168,7 @@ class Table:
         """
         metrics = row.metrics
         metrics.started += 1
-        self._streams.add(ctx)
+        self._streams[ctx] = None
         code = statuses.OK
         try:
             waiting = self.check(ctx, row, None)
@@ -186,7 +186,7 @@ class Table:
             code = statuses.INTERNAL
             raise
         finally:
-            self._streams.discard(ctx)
+            self._streams.pop(ctx, None)
             metrics.codes[code] += 1
 
     def check(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:

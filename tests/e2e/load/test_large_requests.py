@@ -84,7 +84,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         follower = next(member for member in members if member is not leader)
         wires = [stack.enter_context(closing(Wire(member))) for member in (leader, follower)]
         wires[0].put(b"other")
-        yield Cluster(wires[0], wires[1], request.config.getoption("--keys"))
+        yield Cluster(wires[0], wires[1], int(str(request.config.getoption("--keys"))))
 
 
 @pytest.mark.parametrize("end", ["revoke", "expiry"])

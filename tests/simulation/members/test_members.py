@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import subprocess
 import sys
@@ -32,6 +33,8 @@ def test_a_seed_is_the_same_schedule_in_every_process() -> None:
     assert other.stdout.strip() == str([run_one(seed) for seed in range(8)])
 
 
+# A schedule is abandoned at its first violation, with whatever coroutines the members had just created.
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("name", DEFECTS)
 def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
     for seed in range(300):
@@ -39,5 +42,6 @@ def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
         if re.search(DEFECTS[name].symptom, report):
             assert f"--seed {seed}" in report
             assert not run_one(seed)[1], "the schedule also fails without the defect"
+            gc.collect()  # while the filter applies
             return
     pytest.fail("no schedule found the defect")

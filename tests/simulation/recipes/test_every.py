@@ -45,9 +45,9 @@ def test_requests() -> None:
 
     made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
     made.run()
-    # One claim, two writes per run, and one read on becoming leader. Closing revokes the lease.
-    assert len(asked) == 2 * len(made.entered) + 1
-    assert len(reads) == 1
+    # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two of each.
+    assert len(asked) == 2 * len(made.entered) + 2
+    assert len(reads) == 2 * len(made.entered) + 2
 
 
 def test_one_fault_at_every_position_of_the_first_runs() -> None:
