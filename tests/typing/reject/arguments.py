@@ -7,7 +7,7 @@ client.put("key", 5)  # expect: arg-type
 client.put(7, "value")  # expect: arg-type
 client.get("key").value  # expect: union-attr
 coord.lock("/my-lock", 10)  # expect: call-arg, misc
-coord.lock("/my-lock", ttl="ten")  # expect: arg-type
+coord.lock("/my-lock", ttl=b"10")  # expect: arg-type
 coord.lock()  # expect: call-arg
 coord.connect(namespace=5)  # expect: arg-type
 coord.connct()  # expect: attr-defined

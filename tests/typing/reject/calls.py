@@ -4,8 +4,8 @@ import coord
 from coord.ops import put, value
 
 client = coord.connect("memory://")
-client.put("key", "value", timeout="5")  # expect: arg-type
-client.lock("stock", timeout="soon")  # expect: arg-type
+client.put("key", "value", timeout=b"5")  # expect: arg-type
+client.lock("stock", timeout=[5])  # expect: arg-type
 client.txn().when(put("a", "1"))  # expect: arg-type
 client.txn().then(value("a") == "1")  # expect: arg-type
 coord.service("orders", address="a:1", wieght=2)  # expect: call-arg
