@@ -40,6 +40,8 @@ class Connection:
         self._server = server
         self._streams: set[int] = set()
         self._socket = client
+        # A response that Nagle's algorithm delays would be discarded by `reset`.
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
 
     def serve(self) -> None:
