@@ -7,7 +7,7 @@ This file runs as a script, in one of three modes:
     launch.py poll PIPE COMMAND…     like `run`, without Linux's facilities
 
 `coord lock NAME -- COMMAND` uses `run`. It is not enough to send a signal to the command: `sh -c 'work; more'` is ended
-by SIGTERM at once, but `work` would continue while the next owner has the lock. A separate process group would break
+by SIGTERM immediately, but `work` would continue while the next owner has the lock. A new process group would break
 Ctrl-C, Ctrl-Z and `| less` in a terminal. So the command stays in the process group of its parent, and this process is
 its "subreaper": the kernel makes it the parent of all orphaned descendants, so that it finds them in /proc.
 

@@ -46,7 +46,7 @@ class Check:
 
 
 def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duration, failures: int) -> Check | None:
-    """Validate the arguments and return the health check, or None if there is no function.
+    """Validate the arguments and return the health check, or None if `call` is None.
 
     Raises:
         UsageError: If an argument is invalid.

@@ -69,7 +69,7 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], dict[str, Any]]] = {
         lambda value: (parse_entry(item(b"x", value)), is_written_by(item(b"x", value), ChangeMetadata("a", "b", 1.0))),
         {"id": "a", "time": 1.0, "author": "x", "changed": [], "state": {}, "found": 3},
     ),
-    "roll-out": (lambda value: parse_rollout(text(value)), {"id": "a", "percent": 5, "labels": {}, "fields": {}}),
+    "rollout": (lambda value: parse_rollout(text(value)), {"id": "a", "percent": 5, "labels": {}, "fields": {}}),
     "field": (lambda value: json_or_text(text(value)), {"a": 1}),
     "owner": (parse_owner, {"host": "h", "pid": 1, "task": "t", "since": 1.5, "client": "c"}),
 }

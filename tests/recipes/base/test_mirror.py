@@ -111,7 +111,7 @@ def test_changes_between_the_read_and_the_watch_are_seen() -> None:
         register(place, A)
         return found
 
-    place.server.range = range_  # type: ignore[method-assign]  # somebody registers at this very moment
+    place.server.range = range_  # type: ignore[method-assign]  # another client registers concurrently
     assert step(follower) == []
     assert step(follower) == [(JOINED, "a")]
 
