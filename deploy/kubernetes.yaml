@@ -1,4 +1,4 @@
-# Three members. Clients in the same namespace use http://coord:2379. See docs/deployment.md.
+# Three members. Clients in the same namespace use http://coord:2379. See docs/operations/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:

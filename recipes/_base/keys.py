@@ -1,4 +1,4 @@
-"""The key layout of locks and elections. docs/layout.md lists all stored keys.
+"""The key layout of locks and elections. docs/reference/stored-keys.md lists all stored keys.
 
 A name is used as a key only where other etcd clients must find it. All other recipes store their keys under
 ``coord/<recipe>/<name>``, so that recipes with the same name cannot interfere.

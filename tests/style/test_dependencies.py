@@ -1,4 +1,4 @@
-"""docs/dependencies.md justifies every dependency and lists no unused ones, and every package is shipped."""
+"""docs/reference/dependencies.md justifies every dependency and lists no unused ones, and every package is shipped."""
 
 import re
 import tomllib
@@ -19,14 +19,20 @@ def declared() -> set[str]:
 
 def explained() -> dict[str, str]:
     """Return the name and reason from each table row."""
-    rows = re.findall(r"^\| `([^`]+)` \|(.*)\|$", (ROOT / "docs" / "dependencies.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `([^`]+)` \|(.*)\|$", (ROOT / "docs/reference/dependencies.md").read_text(), re.MULTILINE)
     return {name.lower(): rest for name, rest in rows}
 
 
 def test_each_dependency_has_a_reason():
     rows = explained()
-    report([f"docs/dependencies.md does not explain {name}" for name in sorted(declared() - set(rows))])
-    report([f"docs/dependencies.md says too little about {name}" for name, rest in rows.items() if len(rest) < 30])
+    report([f"docs/reference/dependencies.md does not explain {name}" for name in sorted(declared() - set(rows))])
+    report(
+        [
+            f"docs/reference/dependencies.md says too little about {name}"
+            for name, rest in rows.items()
+            if len(rest) < 30
+        ]
+    )
 
 
 def test_no_reason_without_dependency():

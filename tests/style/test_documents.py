@@ -39,7 +39,7 @@ def rows(document: str, heading: str) -> list[str]:
 
 
 def error_row(kind: type[CoordError]) -> str:
-    """The row of an error in docs/client.md; to update the table, copy the output of the failed test."""
+    """The row of an error in docs/guides/client.md; to update the table, copy the output of the failed test."""
     bases = ", ".join(base.__name__ for base in kind.__bases__)
     retryable, outcome_known = ("yes" if fact else "no" for fact in (kind.retryable, kind.outcome_known))
     meaning = " ".join((inspect.getdoc(kind) or "").partition("\nAttributes:")[0].split())
@@ -48,7 +48,7 @@ def error_row(kind: type[CoordError]) -> str:
 
 def test_table_of_errors_is_complete() -> None:
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, CoordError)]
-    assert rows("docs/client.md", "| error |") == [error_row(kind) for kind in kinds]
+    assert rows("docs/guides/client.md", "| error |") == [error_row(kind) for kind in kinds]
 
 
 def test_table_of_server_flags_is_complete() -> None:
@@ -57,7 +57,7 @@ def test_table_of_server_flags_is_complete() -> None:
         for flag in FLAGS.values()
         if flag.text
     ]
-    assert rows("docs/server.md", "| flag |") == expected
+    assert rows("docs/operations/server.md", "| flag |") == expected
 
 
 def test_page_on_compatibility_is_complete() -> None:
@@ -69,22 +69,24 @@ def test_page_on_compatibility_is_complete() -> None:
 
 
 def test_all_flags_of_the_proxies_are_documented() -> None:
-    documented = re.findall(r"^\| `--([\w-]+)` \| `?([^`|]*)", text("docs/proxies.md"), re.M)
+    documented = re.findall(r"^\| `--([\w-]+)` \| `?([^`|]*)", text("docs/operations/proxies.md"), re.M)
     assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
 
 def test_all_commands_and_options_are_documented() -> None:
-    page = text("docs/cli.md")
+    page = text("docs/reference/cli.md")
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]  # it is a group
     for name, command in commands.items():
-        assert re.search(rf"^## coord .*\b{name}\b", page, re.M), f"docs/cli.md has no section on coord {name}"
+        assert re.search(rf"^## coord .*\b{name}\b", page, re.M), (
+            f"docs/reference/cli.md has no section on coord {name}"
+        )
         for parameter in command.params:
             for option in parameter.opts:
                 if option.startswith("--") and name != "server":
-                    assert option in page, f"docs/cli.md does not mention {option} of coord {name}"
+                    assert option in page, f"docs/reference/cli.md does not mention {option} of coord {name}"
     for parameter in typer.main.get_command(app).params:
         for option in parameter.opts:
-            assert option in page or option == "--write-out", f"docs/cli.md does not mention {option}"
+            assert option in page or option == "--write-out", f"docs/reference/cli.md does not mention {option}"
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -102,10 +104,10 @@ def test_links_work(path: Path) -> None:
 
 
 def test_index_links_all_pages() -> None:
-    index = text("docs/README.md")
+    index = text("docs/index.md")
     for path in (ROOT / "docs").rglob("*.md"):
         name = str(path.relative_to(ROOT / "docs"))
-        assert name == "README.md" or f"({name})" in index, f"docs/README.md does not link {name}"
+        assert name == "index.md" or f"({name})" in index, f"docs/index.md does not link {name}"
 
 
 def test_no_example_stores_data_below_the_name_of_a_lock() -> None:

@@ -1,4 +1,4 @@
-"""Writes docs/compatibility.md from the tables that tests check against real servers.
+"""Writes docs/reference/compatibility.md from the tables that tests check against real servers.
 
 python -m tests.support.compatibility
 """
@@ -13,7 +13,7 @@ from coord.server.config.flag_table import FLAGS, GATES, Support
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.e2e.etcd_suites import FAILING, NOT_APPLICABLE
 
-PAGE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 
 _TEXT = """\
 # Compatibility with etcd
@@ -30,8 +30,8 @@ page from the tables that the project's tests check with both servers.
 gRPC's health service is the same, too. Messages and codes of errors are those of etcd.
 
 RangeStream and Snapshot differ because a connection runs only so many at a time. A connection has
-[more limits](server.md#connections) that etcd does not have. Defragment is refused while the member sends a snapshot.
-The other differences are [below](#all-differences).
+[more limits](../operations/server.md#connections) that etcd does not have. Defragment is refused while the member
+sends a snapshot. The other differences are [below](#all-differences).
 
 ## HTTP
 
@@ -52,7 +52,7 @@ Different:
 
 Names with the prefix `experimental-` are accepted, too. The hidden flags of etcd 0.4, which etcd ignores, are not.
 
-[Server](server.md#settings) says what the flags mean.
+[Server](../operations/server.md#settings) says what the flags mean.
 
 ## All differences
 
@@ -81,7 +81,7 @@ Tests that skip themselves are not counted. Neither are these, which only etcd c
 
 PATHS = {
     "/v3/…": "",
-    "/v2/…": "like etcd 3.4, [with a few exceptions](v2.md#differences-from-etcd-34)",
+    "/v2/…": "like etcd 3.4, [with a few exceptions](../operations/v2.md#differences-from-etcd-34)",
     "/version": "",
     "/health": "",
     "/livez": "",

@@ -1,6 +1,6 @@
 """The client behind proxies: coord's, etcd's, nginx, HAProxy and Envoy.
 
-The settings come from "Behind a proxy" in docs/client.md.
+The settings come from "Behind a proxy" in docs/guides/client.md.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.keys import is_contender
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "layout.md"
+DOCUMENT = Path(__file__).parents[3] / "docs/reference/stored-keys.md"
 LEASE = 0x3DD7A1F72B64ED0A
 
 
