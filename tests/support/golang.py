@@ -23,6 +23,7 @@ PACKAGES = {
     "etcd": "go.etcd.io/etcd/server/v3",
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
+    "benchmark": "go.etcd.io/etcd/v3/tools/benchmark",
     "gopeer": "./gopeer",
     "common.test": "go.etcd.io/etcd/tests/v3/common",
     "e2e.test": "go.etcd.io/etcd/tests/v3/e2e",
