@@ -25,7 +25,10 @@ def add(
     reason: Annotated[str, typer.Option(help="An explanation for other operators.", show_default=False)],
     duration: Annotated[str | None, typer.Option(help="Remove the drain after this time, such as 30m.")] = None,
 ) -> None:
-    """Drain an instance or a whole service."""
+    """Drain an instance or a whole service.
+
+    Drains do not apply to the go, traefik and skydns layouts, which other programs read directly.
+    """
     options = options_of(context)
     with options.connect() as client:
         seconds = float(duration) if duration and duration.isdecimal() else duration
@@ -35,8 +38,9 @@ def add(
         output.as_json({"drain": asdict(drain), "addresses": addresses})
     elif addresses:
         output.line(f"drained {', '.join(addresses)}")
-    else:
+    if not addresses:
         output.problem("coord drain: no registered instance matches; the drain applies to any that registers later")
+        output.problem("coord drain: instances registered with --layout go, traefik or skydns cannot be drained")
 
 
 @app.command()

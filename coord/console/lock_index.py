@@ -50,7 +50,7 @@ class LockIndex:
         self.complete = True
 
     async def _read_through_leases(self) -> list[KeyValue]:
-        """Read all contenders without listing the store. Unlike `inventory`, this inspects any number of leases."""
+        """Read all contenders without listing the store. Unlike `inventory`, this has no time limit."""
         client = self._client
         leases = await _read_all(await client.lease.list(), partial(client.lease.time_to_live, keys=True, timeout=None))
         keys = [key for lease in leases for key in lease.keys if _names_lease(key, lease.id)]

@@ -18,7 +18,7 @@ from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys, Cron, Interval, every_queue_of, every_runs_of
-from coord.recipes.jobs.runs import JobRun, parse_run
+from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,7 @@ class PeriodicJobStatus:
         runs: The most recent runs, newest first.
         next_run: The Unix time of the next scheduled run; None if the job is paused or its schedule is unknown.
         processes: The processes that have started the job, leader first. If there are none, the job does not run.
+        overrun: Whether the run in progress has already lasted longer than the time between two scheduled runs.
     """
 
     name: str
@@ -42,6 +43,7 @@ class PeriodicJobStatus:
     runs: tuple[JobRun, ...]
     next_run: float | None
     processes: tuple[OwnerInfo, ...]
+    overrun: bool
 
 
 class AsyncPeriodicJob(Named):
@@ -83,10 +85,11 @@ class AsyncPeriodicJob(Named):
             with suppress(UsageError):
                 runs.append(parse_run(item)._judged(queue))
         paused, requested = bool(found.range(2).items), bool(found.range(3).items)
-        schedule, next_run = describe_schedule(found.range(4).first)
+        running_since = runs[0].began if runs and runs[0].outcome is RunOutcome.RUNNING else None
+        schedule, next_run, overrun = describe_schedule(found.range(4).first, running_since)
         processes = tuple(parse_owner(item.value) for item in queue)
         return PeriodicJobStatus(
-            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes
+            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes, overrun
         )
 
     async def pause(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -126,11 +129,14 @@ def status_request(name: bytes, limit: int) -> Txn:
     return Txn(then=(*ranges, Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
 
 
-def describe_schedule(item: KeyValue | None) -> tuple[str, float | None]:
-    """Return a stored schedule as a string, and its next due time."""
+def describe_schedule(item: KeyValue | None, running_since: float | None) -> tuple[str, float | None, bool]:
+    """Return a stored schedule as a string, its next due time, and whether the current run has lasted too long."""
     try:
         fields = json.loads(b"" if item is None else item.value)
         schedule = Cron(**fields) if "expression" in fields else Interval(**fields)
-        return str(schedule), schedule.after(int(time.time() * 1000)) / 1000
+        now = int(time.time() * 1000)
+        began = int(running_since * 1000) if running_since and 0 < running_since * 1000 < now else now
+        due = schedule.after(began)
+        return str(schedule), schedule.after(now) / 1000, now > max(due, began + schedule.after(due) - due)
     except (*PARSE_ERRORS, ArithmeticError, UsageError):
-        return "", None
+        return "", None, False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import shlex
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -40,6 +41,19 @@ def test_drain(cli, client):
         assert "update" in cli("drain", "list")[1]
         assert cli("list")[1].split()[2:] == ["service", "orders"]
         assert [cli("drain", "remove", "orders", "a:1")[0] for _ in range(2)] == [0, 1]
+
+
+def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
+    with client.register("orders", "a:1", layout="go"):
+        for output in ("simple", "json"):
+            assert "cannot be drained" in cli("drain", "add", "orders", "a:1", "--reason", "update", "-w", output)[2]
+
+
+def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
+    client.queue("--key x").pause()
+    (advice,) = (each.advice for each in client.doctor(timeout=PATIENCE) if each.kind == "queue")
+    assert cli(*shlex.split(advice.split("`")[1])[1:])[0] == 0
+    assert not client.queue("--key x").paused
 
 
 def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import threading
 from contextlib import ExitStack
 
 import pytest
@@ -104,6 +105,20 @@ def test_run_now_keeps_the_schedule_and_failures_are_reported(client: coord.Clie
     assert job.status().processes == ()
 
 
+@pytest.mark.parametrize(("schedule", "stuck"), [("20ms", True), ("1d", False)])
+def test_a_run_that_outlasts_its_interval_is_reported(client: coord.Client, schedule: str, stuck: bool) -> None:
+    job, release = client.periodic_job("restock"), threading.Event()
+    job.run_now()
+    client.every(schedule, name="restock").start(lambda: release.wait(PATIENCE))
+    try:
+        until(lambda: (status := job.status()).runs and status.overrun == stuck, "the job is running")
+        assert problems(client) == ({("periodic-job", "job", "restock")} if stuck else set())
+        job.pause()
+    finally:
+        release.set()
+    until(lambda: problems(client) == {("paused", "job", "restock")}, "the run has ended")
+
+
 def test_purge_keeps_jobs_in_progress(client: coord.Client) -> None:
     mail = client.queue("mail", max_attempts=1)
     ids = [mail.put(number, task=f"task {number}", delay=3600 * (number > 37)) for number in range(40)]
@@ -146,7 +161,7 @@ def test_inventory(client: coord.Client, large: bool, monkeypatch: pytest.Monkey
         assert (found.services, found.jobs, found.configs) == (("orders",), ("cleanup",), ("/app/",))
         assert found.queues == ("mail", "mail-2", "mail/eu")
         assert found.prefixes["elections"] == (b"default/", b"valued/")
-        monkeypatch.setattr(blocking_inventory, "MAX_LEASES", 0)
+        monkeypatch.setattr(blocking_inventory, "LEASE_SEARCH_SECONDS", -1)
         assert (client.inventory().complete, "/a" in client.inventory().locks) == (not large, not large)
 
 

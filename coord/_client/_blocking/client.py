@@ -419,7 +419,7 @@ class Client(ClientBase, Recipes):
         """List the existing locks, elections, services, queues, periodic jobs and configurations.
 
         This avoids a full scan of a large store; see `Inventory` for its limitations. Pass ``locks=False`` to skip
-        locks and elections, which take the longest to find.
+        locks and elections, which take the longest to find. `timeout` applies to each step of the search.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

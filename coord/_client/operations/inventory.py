@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from coord._client import calls
 from coord._client.caller import AsyncCaller
+from coord._core import clock
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
@@ -22,8 +23,8 @@ from coord.recipes.locks.graph import LockGraph, LockState, graph_of_keys, list_
 MAX_SCANNED_KEYS: Final = 10_000
 """With more keys than this outside ``coord/``, locks are found through leases instead of a scan."""
 
-MAX_LEASES: Final = 2_000
-"""Maximum number of leases to inspect. Each takes one request."""
+LEASE_SEARCH_SECONDS: Final = 30.0
+"""How long to inspect leases. Each takes one request."""
 
 PAGE: Final = 200
 
@@ -53,7 +54,8 @@ class Inventory:
         prefixes: The key prefixes to watch for each of the six kinds, by attribute name. A new lock or election can
             appear under any key, so only the current ones are covered.
         complete: False if locks or elections may be missing: they were not requested, or the store has too many keys to
-            scan and its leases are too many or cannot be listed. Use `lock_graph` with a prefix in that case.
+            scan and its leases cannot be listed or take more than 30 seconds to inspect. Use `lock_graph` with a prefix
+            in that case.
     """
 
     revision: int
@@ -72,9 +74,9 @@ async def async_read_inventory(
     caller: AsyncCaller, backend: Backend, timeout: Timeout, *, find_locks: bool
 ) -> Inventory:
     """Read the inventory at one revision."""
-    deadline = call_deadline(backend, timeout)
-    revision = (await run_async(backend.range(Get(ROOT), deadline=deadline))).header.revision
+    revision = (await run_async(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = await async_lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
+    deadline = call_deadline(backend, timeout)
     graph = await run_async(graph_of_keys(backend, keys, revision, deadline))
     names = {
         kind: await run_async(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()
@@ -93,33 +95,31 @@ async def async_lock_keys(
     caller: AsyncCaller, backend: Backend, revision: int, timeout: Timeout
 ) -> tuple[list[bytes], bool]:
     """Return keys that may belong to locks or elections, and whether that includes all of them."""
-    deadline = call_deadline(backend, timeout)
     ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
-    counts = await run_async(backend.txn(request, deadline=deadline))
+    counts = await run_async(backend.txn(request, deadline=call_deadline(backend, timeout)))
     keys: list[bytes] = []
     complete = True
     if counts.range(0).count + counts.range(1).count > MAX_SCANNED_KEYS:
         ranges = []
         keys, complete = await async_leased_keys(caller, timeout)
     for start, end in (*ranges, *((prefix, prefix_end(prefix)) for prefix in SHARED_LOCKS)):
-        keys += (await run_async(list_keys(backend, start, end, revision, deadline)))[1]
+        keys += (await run_async(list_keys(backend, start, end, revision, call_deadline(backend, timeout))))[1]
     return keys, complete
 
 
 async def async_leased_keys(caller: AsyncCaller, timeout: Timeout) -> tuple[list[bytes], bool]:
     """Return the keys that are attached to leases, and whether all leases were inspected."""
-    remaining = caller.shared_timeout(timeout)
+    give_up = clock.now() + LEASE_SEARCH_SECONDS
     keys: list[bytes] = []
     try:
-        leases = await caller.run(calls.leases(), remaining())
-        for lease in leases[:MAX_LEASES]:
-            keys += (
-                await caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), remaining())
-            ).keys
+        for lease in await caller.run(calls.leases(), timeout):
+            if clock.now() > give_up:
+                return keys, False
+            keys += (await caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), timeout)).keys
     except PermissionDenied:
         return keys, False
-    return keys, len(leases) <= MAX_LEASES
+    return keys, True
 
 
 async def list_names(backend: Backend, prefix: bytes, revision: int, deadline: float | None) -> tuple[str, ...]:

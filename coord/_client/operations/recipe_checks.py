@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
-from shlex import quote
 
 from coord._client.operations.findings import Finding
 from coord.recipes.jobs.control import PeriodicJobStatus
@@ -19,7 +19,9 @@ def check_locks(graph: LockGraph, complete: bool) -> Iterator[Finding]:
         advice = "Stop one of these processes. To prevent this, acquire the locks together with coord.locks()."
         yield Finding("error", "deadlock", "lock", cycle[0].name, "deadlock: " + "; ".join(map(str, cycle)), advice)
     if not complete:
-        message = "the store is too large to find all locks, so deadlocks may have been missed"
+        message = (
+            "the store is too large to scan and not all leases could be inspected, so deadlocks may have been missed"
+        )
         yield Finding("info", "inventory", "cluster", "", message, "Run `coord locks PREFIX` for your locks.")
 
 
@@ -27,27 +29,31 @@ def check_queue(name: str, depth: QueueDepth, paused: bool) -> Iterator[Finding]
     """Report dead jobs and a paused queue."""
     if depth.dead:
         message = f"{depth.dead} dead job{'s' * (depth.dead > 1)}"
-        advice = f"See why with `coord queue dead {quote(name)}`, then run `coord queue retry {quote(name)} --all`."
+        advice = f"See why with {_command('queue dead', name)}, then run {_command('queue retry --all', name)}."
         yield Finding("warning", "dead-jobs", "queue", name, message, advice)
     if paused:
         message = f"the queue is paused with {depth.queued} waiting"
-        yield Finding("info", "paused", "queue", name, message, f"Resume it with `coord queue resume {quote(name)}`.")
+        yield Finding("info", "paused", "queue", name, message, f"Resume it with {_command('queue resume', name)}.")
 
 
 def check_job(status: PeriodicJobStatus) -> Iterator[Finding]:
-    """Report a periodic job that is paused, has no process, or failed in its last finished run."""
+    """Report a periodic job that is stuck or paused, has no process, or failed in its last finished run."""
     name = status.name
+    if status.overrun:
+        message = "the current run has lasted past the next due time, so the job may be stuck"
+        advice = f"Check with `coord locks` whether {status.runs[0].by} is waiting for a lock, or restart that process."
+        yield Finding("warning", "periodic-job", "job", name, message, advice)
     if status.paused:
-        advice = f"Resume it with `coord jobs resume {quote(name)}`."
+        advice = f"Resume it with {_command('jobs resume', name)}."
         yield Finding("info", "paused", "job", name, "the job is paused", advice)
         return
     if not status.processes:
-        advice = f"Start a process that runs it. If the job is obsolete, run `coord jobs pause {quote(name)}`."
+        advice = f"Start a process that runs it. If the job is obsolete, run {_command('jobs pause', name)}."
         yield Finding("warning", "periodic-job", "job", name, "no process is running this job", advice)
     last = next((run for run in status.runs if run.outcome is not RunOutcome.RUNNING), None)
     if last is not None and last.outcome is not RunOutcome.DONE:
         message = f"the last run failed: {last.error or 'its process was lost'}"
-        advice = f"Check the log of {last.by}, then run `coord jobs run {quote(name)}`."
+        advice = f"Check the log of {last.by}, then run {_command('jobs run', name)}."
         yield Finding("warning", "periodic-job", "job", name, message, advice)
 
 
@@ -56,5 +62,10 @@ def check_service(name: str, instances: Sequence[Instance]) -> Iterator[Finding]
     if instances and not any(instance.available for instance in instances):
         drained = sum(instance.drained for instance in instances)
         message = f"no instance is available ({len(instances)} registered, {drained} drained)"
-        advice = f"See the drains with `coord drain list {quote(name)}`." if drained else "Check the instances' health."
+        advice = f"See the drains with {_command('drain list', name)}." if drained else "Check the instances' health."
         yield Finding("warning", "availability", "service", name, message, advice)
+
+
+def _command(verb: str, name: str) -> str:
+    """Format a command for a piece of advice. Without ``--``, a name that starts with a dash would be an option."""
+    return f"`coord {verb} {'-- ' * name.startswith('-')}{shlex.quote(name)}`"

@@ -15,7 +15,7 @@ from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import parse_owner
 from coord.recipes.jobs.control import PeriodicJobStatus, describe_schedule, status_request
 from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys
-from coord.recipes.jobs.runs import parse_run
+from coord.recipes.jobs.runs import RunOutcome, parse_run
 
 
 class PeriodicJob(Named):
@@ -57,10 +57,11 @@ class PeriodicJob(Named):
             with suppress(UsageError):
                 runs.append(parse_run(item)._judged(queue))
         paused, requested = bool(found.range(2).items), bool(found.range(3).items)
-        schedule, next_run = describe_schedule(found.range(4).first)
+        running_since = runs[0].began if runs and runs[0].outcome is RunOutcome.RUNNING else None
+        schedule, next_run, overrun = describe_schedule(found.range(4).first, running_since)
         processes = tuple(parse_owner(item.value) for item in queue)
         return PeriodicJobStatus(
-            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes
+            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes, overrun
         )
 
     def pause(self, *, timeout: Timeout = DEFAULT) -> None:

@@ -37,6 +37,18 @@ def test_a_full_database(fresh_server) -> None:
             until(lambda: ("warning", "quota") in found(client), "the quota is reported")
 
 
+def test_locks_are_found_among_thousands_of_leases(monkeypatch) -> None:
+    monkeypatch.setattr("coord._client._blocking.operations.inventory.MAX_SCANNED_KEYS", 0)
+    monkeypatch.setattr("coord._client._blocking.operations.inventory.LEASE_SEARCH_SECONDS", float("inf"))
+    with coord.connect("memory://") as client:
+        for number in range(2100):
+            lease = client.lease.grant(600).id
+            if number % 50 == 0:
+                client.put(f"lock-{number}/{lease:x}", "", lease=lease)
+        inventory = client.inventory()
+    assert (len(inventory.locks), inventory.complete) == (42, True)
+
+
 def test_certificates_that_expire_soon(fresh_server, tmp_path) -> None:
     authority, port = Authority(tmp_path / "ca"), Port()
     cert, key = authority.issue("server")

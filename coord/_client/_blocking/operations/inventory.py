@@ -6,7 +6,7 @@ from __future__ import annotations
 from coord._client import calls
 from coord._client._blocking.caller import Caller
 from coord._client.operations.inventory import (
-    MAX_LEASES,
+    LEASE_SEARCH_SECONDS,
     MAX_SCANNED_KEYS,
     PREFIXES,
     SHARED_LOCKS,
@@ -15,6 +15,7 @@ from coord._client.operations.inventory import (
     list_names,
     lock_prefixes,
 )
+from coord._core import clock
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
@@ -28,9 +29,9 @@ from coord.recipes.locks.graph import graph_of_keys, list_keys
 
 def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_locks: bool) -> Inventory:
     """Read the inventory at one revision."""
-    deadline = call_deadline(backend, timeout)
-    revision = (run_blocking(backend.range(Get(ROOT), deadline=deadline))).header.revision
+    revision = (run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
+    deadline = call_deadline(backend, timeout)
     graph = run_blocking(graph_of_keys(backend, keys, revision, deadline))
     names = {kind: run_blocking(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()}
     elections = [each for each in graph.locks if is_election(each)]
@@ -45,28 +46,28 @@ def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_l
 
 def lock_keys(caller: Caller, backend: Backend, revision: int, timeout: Timeout) -> tuple[list[bytes], bool]:
     """Return keys that may belong to locks or elections, and whether that includes all of them."""
-    deadline = call_deadline(backend, timeout)
     ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
-    counts = run_blocking(backend.txn(request, deadline=deadline))
+    counts = run_blocking(backend.txn(request, deadline=call_deadline(backend, timeout)))
     keys: list[bytes] = []
     complete = True
     if counts.range(0).count + counts.range(1).count > MAX_SCANNED_KEYS:
         ranges = []
         keys, complete = leased_keys(caller, timeout)
     for start, end in (*ranges, *((prefix, prefix_end(prefix)) for prefix in SHARED_LOCKS)):
-        keys += (run_blocking(list_keys(backend, start, end, revision, deadline)))[1]
+        keys += (run_blocking(list_keys(backend, start, end, revision, call_deadline(backend, timeout))))[1]
     return keys, complete
 
 
 def leased_keys(caller: Caller, timeout: Timeout) -> tuple[list[bytes], bool]:
     """Return the keys that are attached to leases, and whether all leases were inspected."""
-    remaining = caller.shared_timeout(timeout)
+    give_up = clock.now() + LEASE_SEARCH_SECONDS
     keys: list[bytes] = []
     try:
-        leases = caller.run(calls.leases(), remaining())
-        for lease in leases[:MAX_LEASES]:
-            keys += (caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), remaining())).keys
+        for lease in caller.run(calls.leases(), timeout):
+            if clock.now() > give_up:
+                return keys, False
+            keys += (caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), timeout)).keys
     except PermissionDenied:
         return keys, False
-    return keys, len(leases) <= MAX_LEASES
+    return keys, True
