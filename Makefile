@@ -12,13 +12,13 @@ export RECIPES ?=
 MINUTES ?= 20
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons windows macos portability etcd-tests bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons windows macos portability etcd-tests docs docs-serve bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-MORE := etcd process integrations console installations oldest pythons slow load cluster releases sim portability windows macos
+MORE := docs etcd process integrations console installations oldest pythons slow load cluster releases sim portability windows macos
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
@@ -112,6 +112,12 @@ portability: prepare ## types for macOS and Windows, the GitHub workflow, a clon
 
 etcd-tests: prepare-all ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)
 	@$(CHECKS) etcd-tests
+
+docs: prepare ## the documentation site, into build/site; fails on any warning
+	@$(CHECKS) docs
+
+docs-serve: prepare ## show the site at http://127.0.0.1:8000, and rebuild it on changes
+	@$(BIN)/python -m zensical serve
 
 bench: prepare-all ## benchmarks; takes minutes, wants an idle machine
 	@$(BIN)/python -m benchmarks

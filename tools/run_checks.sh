@@ -67,6 +67,8 @@ check_core() {
 
 # --- make test-all
 
+check_docs() { "$bin/python" -m zensical build --strict --clean; }
+
 # What `make test` leaves out because it needs a program of etcd.
 check_etcd() { pytest -n "$waiting" tests/conformance tests/e2e/server/test_certificate_chains.py -m real_etcd; }
 

@@ -1,63 +1,27 @@
-"""The documentation matches the code (errors, flags, differences from etcd, commands), and all links work."""
+"""The documentation matches the code (differences from etcd, commands), and all pages can be reached."""
 
 from __future__ import annotations
 
-import inspect
 import re
 from pathlib import Path
 
 import pytest
 import typer.main
 
-from coord import errors
 from coord._wire.methods import METHODS
 from coord.cli.main import app
-from coord.errors import CoordError
-from coord.server.config.flag_table import FLAGS
 from coord.server.run.proxy import FLAGS as PROXY_FLAGS
 from tests.conformance.differences import DIFFERENCES
 from tests.support import compatibility
+from tests.support.documents import programs_in
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = sorted((ROOT / "docs").rglob("*.md"))
+OUTSIDE_THE_SITE = sorted(ROOT.glob("*.md"))
 
 
 def text(name: str) -> str:
     return (ROOT / name).read_text(encoding="utf-8")
-
-
-def rows(document: str, heading: str) -> list[str]:
-    """The rows of the table whose header begins with `heading`."""
-    lines = text(document).splitlines()
-    start = next(number for number, line in enumerate(lines) if line.startswith(heading))
-    found = []
-    for line in lines[start + 2 :]:
-        if not line.startswith("|"):
-            break
-        found.append(line)
-    return found
-
-
-def error_row(kind: type[CoordError]) -> str:
-    """The row of an error in docs/guides/client.md; to update the table, copy the output of the failed test."""
-    bases = ", ".join(base.__name__ for base in kind.__bases__)
-    retryable, outcome_known = ("yes" if fact else "no" for fact in (kind.retryable, kind.outcome_known))
-    meaning = " ".join((inspect.getdoc(kind) or "").partition("\nAttributes:")[0].split())
-    return f"| `{kind.__name__}` | {bases} | {retryable} | {outcome_known} | {meaning} |"
-
-
-def test_table_of_errors_is_complete() -> None:
-    kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, CoordError)]
-    assert rows("docs/guides/client.md", "| error |") == [error_row(kind) for kind in kinds]
-
-
-def test_table_of_server_flags_is_complete() -> None:
-    expected = [
-        f"| `--{flag.name}` | {f'`{flag.default}`' if flag.default else ''} | {flag.text} |"
-        for flag in FLAGS.values()
-        if flag.text
-    ]
-    assert rows("docs/operations/server.md", "| flag |") == expected
 
 
 def test_page_on_compatibility_is_complete() -> None:
@@ -89,8 +53,9 @@ def test_all_commands_and_options_are_documented() -> None:
             assert option in page or option == "--write-out", f"docs/reference/cli.md does not mention {option}"
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+@pytest.mark.parametrize("path", OUTSIDE_THE_SITE, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_work(path: Path) -> None:
+    """`make docs` checks the links of the site."""
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text(encoding="utf-8")):
         if "://" in target:
             continue
@@ -103,19 +68,23 @@ def test_links_work(path: Path) -> None:
             assert anchor in anchors, f"{path.name} links to {target}"
 
 
-def test_index_links_all_pages() -> None:
-    index = text("docs/index.md")
-    for path in (ROOT / "docs").rglob("*.md"):
-        name = str(path.relative_to(ROOT / "docs"))
-        assert name == "index.md" or f"({name})" in index, f"docs/index.md does not link {name}"
+def test_all_pages_are_in_the_navigation() -> None:
+    listed = re.findall(r"^ +- (?:.+: )?(\S+\.md)$", text("mkdocs.yml"), re.M)
+    assert sorted(listed) == sorted(path.relative_to(ROOT / "docs").as_posix() for path in PAGES)
+
+
+def test_indented_and_titled_programs_are_found() -> None:
+    page = '=== "Tab"\n\n    ```python title="a.py"\n    if a:\n        b\n    ```\n\n'
+    page += "```py\nc\n```\n\n```python\nd\n```\n"
+    assert programs_in(page) == ["if a:\n    b\n", "d\n"]
 
 
 def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
     """Lock waiters would have to read such a key, and Go clients would mistake it for a contender."""
-    examples = [text(str(path.relative_to(ROOT))) for path in DOCUMENTS]
+    examples = [text(str(path.relative_to(ROOT))) for path in OUTSIDE_THE_SITE + PAGES]
     examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").glob("*.py")]
     for example in examples:
-        for program in re.findall(r"^```python\n(.*?)^```|^( +>>> .*?)\n\n", example, re.S | re.M):
-            names = re.findall(r"\b(?:lock|rlock|locks|election|synchronized)\(\"([^\"]+)\"", "".join(program))
-            keys = re.findall(r"\bput\(\"([^\"]+)\"", "".join(program))
+        for program in programs_in(example) + re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M):
+            names = re.findall(r"\b(?:lock|rlock|locks|election|synchronized)\(\"([^\"]+)\"", program)
+            keys = re.findall(r"\bput\(\"([^\"]+)\"", program)
             assert not [key for key in keys for name in names if key.startswith(f"{name}/")], program

@@ -5,14 +5,23 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+BLOCK = re.compile(r"^( *)```python(?: [^\n]*)?\n(.*?)^\1```", re.S | re.M)
+
+
+def programs_in(markdown: str) -> list[str]:
+    """Return the ``python`` blocks, including those in tabs and admonitions. Blocks fenced as ``py`` are not run."""
+    return [textwrap.dedent(block) for _, block in BLOCK.findall(markdown)]
+
+
 DOCUMENTS = {
     path: programs
     for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    if (programs := re.findall(r"^```python\n(.*?)^```", path.read_text(encoding="utf-8"), re.S | re.M))
+    if (programs := programs_in(path.read_text(encoding="utf-8")))
 }
 
 # Each program runs in its own process, forked from one that has already imported coord, which is the slow part.

@@ -1,0 +1,182 @@
+# The documentation site, built with Zensical: `make docs` or `make docs-serve`.
+site_name: coord
+site_description: Distributed locks, elections, service discovery, queues and configuration for Python.
+site_dir: build/site
+dev_addr: 127.0.0.1:8000
+
+theme:
+  font: false # web fonts would be loaded from another host
+  icon:
+    logo: lucide/lock-keyhole
+  features:
+    - content.code.copy
+    - content.tabs.link
+    - navigation.footer
+    - navigation.indexes
+    - navigation.path
+    - navigation.sections
+    - navigation.top
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: lucide/sun, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: lucide/moon, name: Switch to light mode }
+
+extra_css:
+  - assets/site.css
+
+markdown_extensions:
+  - admonition
+  - attr_list
+  - def_list
+  - footnotes
+  - md_in_html
+  - toc:
+      permalink: true
+      toc_depth: 3
+  - pymdownx.details
+  - pymdownx.highlight
+  - pymdownx.snippets:
+      check_paths: true
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: diagram
+          format: !!python/name:tools.docs.diagrams.render
+  - pymdownx.tabbed:
+      alternate_style: true
+  - pymdownx.tasklist:
+      custom_checkbox: true
+
+plugins:
+  - search
+  - macros:
+      modules: [tools.docs.macros]
+      render_by_default: false
+      on_error_fail: true
+      on_undefined: strict
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: [tools.docs.docstrings]
+            docstring_options: { warn_missing_types: false, returns_multiple_items: false, returns_named_value: false }
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            line_length: 88
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_heading: true
+            signature_crossrefs: true
+
+nav:
+  - Introduction: index.md
+
+  # - Getting started:
+
+  - Guides:
+      - Locks:
+          - guides/lock.md
+          - guides/locks.md
+          - guides/rlock.md
+          - guides/rwlock.md
+          - guides/semaphore.md
+          - guides/synchronized.md
+          - guides/lock-graph.md
+      - Leaders and jobs:
+          - guides/election.md
+          - guides/once.md
+          - guides/unique.md
+          - guides/every.md
+          - guides/partitioner.md
+          - guides/progress.md
+      - Services:
+          - guides/registry.md
+          - guides/membership.md
+      - Configuration and data:
+          - guides/config.md
+          - guides/cache.md
+          - guides/stm.md
+          - guides/counter.md
+          - guides/sequence.md
+          - guides/rate-limit.md
+      - Queues and barriers:
+          - guides/queue.md
+          - guides/topic.md
+          - guides/barriers.md
+      - guides/client.md
+      - guides/testing.md
+      - Integrations:
+          - integrations/fastapi.md
+          - integrations/django.md
+          - integrations/flask.md
+          - integrations/celery.md
+          - integrations/apscheduler.md
+          - integrations/sqlalchemy.md
+          - integrations/alembic.md
+          - integrations/pydantic-settings.md
+          - integrations/http-clients.md
+          - integrations/grpc.md
+          - integrations/render.md
+          - integrations/kubernetes.md
+          - integrations/prometheus.md
+          - integrations/opentelemetry.md
+          - integrations/logging.md
+          - integrations/jupyter.md
+
+      - Operations:
+          - operations/local-server.md
+          - operations/server.md
+          - operations/cluster.md
+          - operations/certificates.md
+          - operations/deployment.md
+          - operations/console.md
+          - operations/doctor.md
+          - operations/proxies.md
+          - operations/kubernetes.md
+          - operations/v2.md
+
+      # - Migration:
+
+  - Concepts:
+      - concepts/fencing.md
+      - concepts/architecture.md
+
+  - Reference:
+      - Python API:
+          - reference/api/client.md
+          - reference/api/locks.md
+          - reference/api/elections.md
+          - reference/api/jobs.md
+          - reference/api/services.md
+          - reference/api/configuration.md
+          - reference/api/data.md
+          - reference/api/queues.md
+          - reference/api/barriers.md
+          - reference/api/asyncio.md
+          - reference/api/ops.md
+          - reference/api/events.md
+          - reference/api/testing.md
+          - reference/api/integrations.md
+      - reference/errors.md
+      - reference/cli.md
+      - reference/server-flags.md
+      - reference/stored-keys.md
+      - reference/compatibility.md
+      - reference/systems.md
+      - reference/dependencies.md
+
+  - Why coord:
+      - performance.md

@@ -1,0 +1,88 @@
+"""Arranges the public names of coord into the pages of the API reference."""
+
+import json
+import re
+from collections import defaultdict
+
+from coord import errors, events, ops
+from coord._api.exports import ORIGINS
+from coord.recipes import RECIPES
+
+PAGES = {
+    "errors": r"coord\.errors",
+    "events": r"_core\.events",
+    "ops": r"_core\.ops",
+    "locks": r"recipes\.(locks|_base\.(guard|fencing|owner))",
+    "elections": r"recipes\.election",
+    "jobs": r"recipes\.jobs",
+    "services": r"recipes\.(registry|membership|_base\.members)",
+    "configuration": r"recipes\.(config|cache)",
+    "data": r"recipes\.(stm|counter|sequence|rate_limit)",
+    "queues": r"recipes\.(queue|topic)",
+    "barriers": r"recipes\.barriers",
+    "client": r"",
+}
+"""An object appears on the first page whose pattern matches the module that defines it."""
+
+SECTIONS = ("attributes", "description", "examples", "parameters", "raises", "returns", "yields")
+SIGNATURES_ONLY = json.dumps({f"show_docstring_{section}": False for section in SECTIONS})
+
+
+def public_paths() -> dict[tuple[str, str], list[str]]:
+    """Map the module and name of each definition to its public paths, beginning with the preferred one."""
+    paths = defaultdict(list)
+    for name, kind in vars(errors).items():
+        if isinstance(kind, type) and kind.__module__ == errors.__name__:
+            paths["coord.errors", name].append(f"coord.errors.{name}")
+    for public, origin in ((ops, "coord._core.ops"), (events, "coord._core.events")):
+        for name in public.__all__:
+            paths[origin, name].append(f"{public.__name__}.{name}")
+    for module in ("coord", "coord.aio", "coord.types"):
+        for name, definition in ORIGINS[module].items():
+            if definition[0] != "coord":  # a submodule
+                paths[definition].append(f"{module}.{name}")
+    return paths
+
+
+def blocking_path(path: str) -> str | None:
+    """Return the blocking counterpart of an asyncio function or class, and None for other objects."""
+    other = path.replace(".aio.", ".").replace(".Async", ".")
+    module, _, name = other.rpartition(".")
+    return other if other != path and name in ORIGINS[module] else None
+
+
+def page_of(module: str, name: str) -> str:
+    """Return the page for a definition."""
+    if module.endswith("functions"):
+        module = f"recipes.{RECIPES[name]}"
+    return next(page for page, pattern in PAGES.items() if re.search(pattern, module.replace("._blocking", "")))
+
+
+def entry(paths: list[str]) -> str:
+    """Return the Markdown that renders the first path and makes the others link to it."""
+    aliases = paths[1:]
+    if paths[0].startswith("coord.errors."):
+        aliases = [*aliases, paths[0].removeprefix("coord.errors.")]  # the form used in Raises sections
+    anchors = "".join(f"[](){{#{alias}}}" for alias in aliases)
+    return f"{anchors}\n\n::: {paths[0]}\n"
+
+
+def order(paths: list[str]) -> tuple[bool, bool]:
+    """Sort functions first, then the classes in `coord`, then other types."""
+    return paths[0].rpartition(".")[2][0].isupper(), ".types." in paths[0]
+
+
+def api(page: str) -> str:
+    """Return the entries of a page."""
+    shown = [paths for key, paths in public_paths().items() if page_of(*key) == page and not blocking_path(paths[0])]
+    shown.sort(key=order)
+    return "\n".join(map(entry, shown))
+
+
+def asyncio_api() -> str:
+    """Return the signatures of the asyncio interface, each with a link to its description."""
+    shown = [paths for paths in public_paths().values() if blocking_path(paths[0])]
+    shown.sort(key=order)
+    return "\n".join(
+        f"{entry(paths)}    options: {SIGNATURES_ONLY}\n\nSee [`{blocking_path(paths[0])}`][].\n" for paths in shown
+    )

@@ -1,0 +1,22 @@
+"""Generates parts of the reference from the code. A page that calls these macros sets ``render_macros: true``."""
+
+from typing import Any
+
+from coord.server.config.flag_table import FLAGS
+from tools.docs.api import api, asyncio_api
+
+
+def server_flags() -> str:
+    """Return the table of the flags of ``coord server``."""
+    rows = [
+        f"| `--{flag.name}` | {f'`{flag.default}`' if flag.default else ''} | {flag.text} |"
+        for flag in FLAGS.values()
+        if flag.text
+    ]
+    return "\n".join(["| Flag | Default | Description |", "|---|---|---|", *rows])
+
+
+def define_env(env: Any) -> None:
+    """Register the macros with Zensical."""
+    for macro in (api, asyncio_api, server_flags):
+        env.macro(macro)
