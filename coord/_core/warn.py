@@ -9,10 +9,10 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 
 
 def warn_caller(text: str, category: type[Warning]) -> None:
-    """Issue a warning attributed to the line that called coord. The line is approximate before Python 3.12."""
-    if sys.version_info >= (3, 12):
-        recipes = sys.modules.get("coord.recipes")  # outside the package in a checkout
-        skipped = (_PACKAGE, *(recipes.__path__ if recipes is not None else ()))
-        warnings.warn(text, category, skip_file_prefixes=skipped)
-    else:
-        warnings.warn(text, category, stacklevel=3)
+    """Issue a warning attributed to the line that called coord."""
+    recipes = sys.modules.get("coord.recipes")  # outside the package in a checkout
+    skipped = tuple(folder + os.sep for folder in (_PACKAGE, *(recipes.__path__ if recipes is not None else ())))
+    frame, level = sys._getframe(), 1  # pyright: ignore[reportPrivateUsage]
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(skipped):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, category, stacklevel=level)

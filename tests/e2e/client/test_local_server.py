@@ -169,6 +169,7 @@ def test_there_is_a_single_warning_per_process(local: LocalServer) -> None:
     with Actor(sys.executable, "-c", code) as actor:
         assert actor.end() == 0, actor.text
         assert actor.text.count("LocalServerNotice") == 1
+        assert "<string>:3: LocalServerNotice" in actor.text
 
 
 @pytest.mark.parametrize("place", ["COORD_LOCAL", "KUBERNETES_SERVICE_HOST", "container"])
