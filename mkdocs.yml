@@ -84,7 +84,9 @@ plugins:
 nav:
   - Introduction: index.md
 
-  # - Getting started:
+  - Getting started:
+      - getting-started/installation.md
+      - getting-started/tutorial.md
 
   - Guides:
       - Locks:
@@ -148,10 +150,20 @@ nav:
           - operations/kubernetes.md
           - operations/v2.md
 
-      # - Migration:
+      - Migration:
+          - migration/index.md
+          - migration/redis.md
+          - migration/kazoo.md
+          - migration/etcd3.md
+          - migration/filelock.md
+          - migration/postgresql.md
 
   - Concepts:
+      - concepts/leases.md
       - concepts/fencing.md
+      - concepts/partitions.md
+      - concepts/guarantees.md
+      - concepts/glossary.md
       - concepts/architecture.md
 
   - Reference:
@@ -179,4 +191,5 @@ nav:
       - reference/dependencies.md
 
   - Why coord:
+      - why.md
       - performance.md
