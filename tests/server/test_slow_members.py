@@ -153,7 +153,7 @@ def test_a_snapshot_is_installed_in_place(tmp_path: Path, compacted: bool) -> No
         keys = [event.kv.key[2:] for response in responses for event in response.events]
         assert keys == ([b"before"] if compacted else [b"before", b"unknown", b"before", b"missed", b"after"])
         assert bool(responses[-1].compact_revision) == compacted
-        assert (1 in state.lessor, state.v2.get("/v2")[0].value) == (False, "x")
+        assert (1 in state.lessor, finish(state.v2.get_steps("/v2"))[0].value) == (False, "x")
         await follower.member.replica.propose(lease_revoke=pb.LeaseRevokeRequest(ID=2))
         assert state.store.get(b"w/missed") is None
         await until(lambda: leader.member.state.revision == state.revision)

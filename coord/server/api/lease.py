@@ -121,12 +121,8 @@ class LeaseApi:
         Raises:
             Refused: If no leader confirms in time that the state is current, or the caller may not read all their keys.
         """
-        return after(self._replica.read_barrier(), lambda: self._leases(ctx))
-
-    def _leases(self, ctx: Context) -> Any:
-        if self._auth.enabled:
-            self._auth.check_leases(ctx.identity, self._lessor.ids())
-        return self._replica.scheduler.run(self._state.lease_leases())
+        scheduler = self._replica.scheduler
+        return after(self._replica.read_barrier(), lambda: scheduler.run(self._state.lease_leases(ctx.identity)))
 
     async def keep_alive(self, ctx: Context, stream: CallStream) -> None:
         """Renew leases, with one response for each request, until the client closes its side of the stream.

@@ -11,7 +11,7 @@ from heapq import merge
 from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
-Sortable = TypeVar("Sortable", bytes, tuple[float, int])
+Sortable = TypeVar("Sortable", bytes, str, tuple[float, int])
 
 Steps: TypeAlias = Generator[int, None, T]
 

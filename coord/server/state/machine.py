@@ -24,7 +24,7 @@ from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import Steps, finish, sorted_steps
 from coord.server.state import ranges
 from coord.server.state.alarms import Alarms
-from coord.server.state.auth import AuthStore, Logins
+from coord.server.state.auth import AuthStore, Caller, Logins
 from coord.server.state.entry_pb2 import Envelope, Login
 from coord.server.state.lessor import Lessor
 from coord.server.state.members import Members
@@ -252,14 +252,20 @@ class StateMachine:
 
         return add_keys()
 
-    def lease_leases(self) -> Steps[pb.LeaseLeasesResponse]:
-        """Return the leases that exist as of this call, nearest expiry first."""
+    def lease_leases(self, caller: Caller) -> Steps[pb.LeaseLeasesResponse]:
+        """Return the leases that exist as of this call, nearest expiry first.
+
+        Raises:
+            Refused: If the caller may not read the keys of every lease.
+        """
         response, ids = pb.LeaseLeasesResponse.FromString(self.header_field()), self.lessor.ids()
 
         def add_leases() -> Steps[pb.LeaseLeasesResponse]:
             for _, lease_id in (yield from self.lessor.by_expiry(ids)):
+                if self.auth.enabled:
+                    self.auth.check_leases(caller, (lease_id,))
                 response.leases.add(ID=lease_id)
-                yield 1
+                yield 4 if self.auth.enabled else 1
             return response
 
         return add_leases()

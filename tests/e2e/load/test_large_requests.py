@@ -133,10 +133,11 @@ def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
             assert not watched or len(watch.receive(PATIENCE).events) == cluster.keys
 
 
-def test_a_recursive_delete_in_v2(cluster: Cluster) -> None:
+def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
     for number in range(cluster.keys // 150):
         assert v2_client.keys(cluster.leader.server, "PUT", f"/top/{number}" + "/d" * 98).status == 201
     with cluster.undisturbed():
+        assert v2_client.keys(cluster.leader.server, "GET", "/top", recursive="true").status == 200
         assert v2_client.keys(cluster.leader.server, "DELETE", "/top", recursive="true").status == 200
 
 

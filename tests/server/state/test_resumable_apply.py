@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from types import GeneratorType
 from typing import Any
 
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps, finish
+from coord.server.runtime.steps import STEP, UNIT_BYTES, WAIT, Steps, finish
 from coord.server.state import txn
 from coord.server.state.entry_pb2 import Envelope, V2Command
 from coord.server.storage.backend import Bucket
@@ -109,12 +110,14 @@ def test_reads_take_small_steps(keys: int, value: bytes) -> None:
         assert len(list(backend.pauses(steps))) > 2
 
 
-def test_a_v2_directory_is_deleted_in_small_steps() -> None:
+def test_a_v2_directory_is_read_and_deleted_in_small_steps() -> None:
     machine, backend = filled(1)
     for number in range(KEYS):
         machine.sm.apply(Envelope(v2=V2Command(action="set", key=f"/d/{number % 2}/{number}")))
-    assert list(backend.pauses(machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))))
-    assert machine.restarted().sm.v2.get("", recursive=True)[1] == {"": []}
+    assert list(backend.pauses(machine.sm.v2.get_steps("/d", recursive=True)))
+    deleting = machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))
+    assert {next(machine.sm.v2.get_steps("/d")) for _ in backend.pauses(deleting)} == {WAIT}
+    assert finish(machine.restarted().sm.v2.get_steps("", recursive=True))[1] == {"": []}
 
 
 def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,7 +134,7 @@ def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> N
     machine, backend = filled()
     for lease in range(2, KEYS + 1):
         machine.grant(lease)
-    keys, leases = pb.LeaseTimeToLiveRequest(ID=1, keys=True), machine.sm.lease_leases
+    keys, leases = pb.LeaseTimeToLiveRequest(ID=1, keys=True), partial(machine.sm.lease_leases, Envelope())
     assert len(list(backend.pauses(machine.sm.lease_time_to_live(keys)))) >= KEYS // STEP
     assert len(list(backend.pauses(leases()))) >= KEYS // STEP
     started = machine.sm.lease_time_to_live(keys), leases()

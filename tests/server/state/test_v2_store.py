@@ -11,6 +11,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire import statuses
 from coord._wire.statuses import Refused
 from coord.server.member.admission import cost
+from coord.server.runtime.steps import Steps, finish
 from coord.server.state.entry_pb2 import V2Command
 from coord.server.state.v2.history import Watcher
 from coord.server.state.v2.nodes import Code, V2Error
@@ -25,8 +26,12 @@ def apply(machine: Machine, action: str, key: str = "", **fields: Any) -> Any:
         return error.code, error.cause, error.index
 
 
+def read(machine: Machine) -> Steps[Any]:
+    return machine.sm.v2.get_steps("", recursive=True)
+
+
 def tree(machine: Machine) -> dict[str, Any]:
-    return {node.key: node for nodes in machine.sm.v2.get("", recursive=True)[1].values() for node in nodes}
+    return {node.key: node for nodes in finish(read(machine))[1].values() for node in nodes}
 
 
 def watch(machine: Machine, since: int) -> Watcher:
@@ -48,6 +53,28 @@ def test_a_member_that_restarts_agrees_with_one_that_does_not(seed):
             restarting = restarting.restarted()
         assert tree(steady) == tree(restarting)
     assert watch(steady, 1).events == watch(restarting, 1).events
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_read_shows_the_tree_at_its_start_whatever_changes_between_its_steps(seed):
+    random, machine = Random(seed), Machine()
+
+    def change() -> None:
+        key = "".join(random.choices(("/a", "/b", "/c"), k=random.randint(1, 4)))
+        apply(machine, random.choice(("set", "set", "delete")), key, dir=random.random() < 0.6, recursive=True)
+
+    def interrupted() -> Steps[Any]:
+        steps = read(machine)
+        while True:
+            try:
+                yield next(steps)
+            except StopIteration as done:
+                return done.value
+            change()
+
+    for _ in range(200):
+        change()
+        assert finish(read(machine)) == finish(interrupted())
 
 
 def test_keys_expire_in_order_and_not_before_their_time():

@@ -13,7 +13,6 @@ import re
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from operator import attrgetter
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -22,7 +21,7 @@ from coord.server.config.flags import FALSE, TRUE
 from coord.server.member.replica import Replica
 from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.state.v2.history import Watcher
-from coord.server.state.v2.nodes import Code, V2Error, is_hidden
+from coord.server.state.v2.nodes import Code, V2Error
 from coord.server.state.v2.store import Listing
 from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
 
@@ -73,9 +72,9 @@ class KeysApi:
     async def _get(self, exchange: Exchange, request: _Request) -> None:
         if request.quorum:
             await self._replica.wait_linearizable()
-        await self._replica.between_entries()
-        node, listing = self._store.get(request.command.key, recursive=request.command.recursive)
-        await _send(exchange, 200, self._headers(self._store.index), _get_json(node, listing, time.time_ns()))
+        steps = self._store.get_steps(request.command.key, recursive=request.command.recursive)
+        node, listing, index = await self._replica.scheduler.start(steps, lane=self)
+        await _send(exchange, 200, self._headers(index), _get_json(node, listing, time.time_ns()))
 
     async def _wait(self, exchange: Exchange, request: _Request) -> None:
         """Send the next event, or all of them for a stream.
@@ -238,13 +237,12 @@ def _get_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
 
 def _tree_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
     """Yield a node and its children incrementally. Children are always sorted; etcd's default order is random."""
-    content, indexes, key = _content(node, now), _indexes(node), node.key
-    children = [child for child in listing.get(key, ()) if not is_hidden(child.key, key)]
+    content, indexes, children = _content(node, now), _indexes(node), listing.get(node.key)
     if not children:
         yield to_json(content | indexes)
         return
     before, _, after = to_json(content | {"nodes": []} | indexes).rpartition("[]")
-    for position, child in enumerate(sorted(children, key=attrgetter("key"))):
+    for position, child in enumerate(children):
         yield "," if position else f"{before}["
         yield from _tree_json(child, listing, now)
     yield f"]{after}"

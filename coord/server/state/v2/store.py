@@ -19,10 +19,10 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from coord.server.runtime.steps import Steps
+from coord.server.runtime.steps import WAIT, Steps, sorted_steps
 from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.state.v2.history import History
-from coord.server.state.v2.nodes import NODE, Code, V2Error, parent_of, parents_of
+from coord.server.state.v2.nodes import NODE, Code, V2Error, is_hidden, parent_of, parents_of
 from coord.server.storage.backend import Backend, Bucket
 
 EXPIRATIONS_PER_ENTRY: Final = 200
@@ -30,7 +30,7 @@ _RECORD_BYTES: Final = 256
 
 
 Listing = dict[str, list[V2Node]]
-"""Directory contents, indexed by key."""
+"""The sorted contents of directories without their hidden nodes, indexed by key."""
 
 
 class V2Store:
@@ -47,6 +47,8 @@ class V2Store:
         self._backend = backend
         self._directories: dict[str, dict[str, V2Node]] = {"": {}}
         self._expirations = SortedList()  # of (expiration, key)
+        self._preserved: dict[str, dict[str, V2Node]] | None = None
+        self._deleting = False
         self._actions: dict[str, Callable[[V2Command], V2Event]] = {
             "set": self._set,
             "create": self._create,
@@ -63,7 +65,7 @@ class V2Store:
 
     def adopt(self, loaded: V2Store) -> None:
         """Adopt the tree of a store that was loaded from the backend's current data, and cancel all watchers."""
-        self._directories, self._expirations = loaded._directories, loaded._expirations
+        self._directories, self._expirations, self._deleting = loaded._directories, loaded._expirations, False
         for watcher in self.history.watchers:
             self.history.cancel(watcher)
         self.history = History(self._backend)
@@ -76,29 +78,47 @@ class V2Store:
 
     # --- reads
 
-    def get(self, key: str, *, recursive: bool = False) -> tuple[V2Node, Listing]:
-        """Return a node and, for a directory, its contents, including hidden nodes.
+    def get_steps(self, key: str, *, recursive: bool = False) -> Steps[tuple[V2Node, Listing, int]]:
+        """Return a node, the contents of a directory, and the index at which they were read.
+
+        Commands may be applied between the steps, but only one read may be in progress.
 
         Raises:
-            V2Error: If it does not exist.
+            V2Error: If the node does not exist.
         """
+        while self._deleting:
+            yield WAIT
         self.counts["get", self._find(key) is not None] += 1
-        node = self._require(key)
-        return node, self._list(node, recursive=recursive)
+        node, index = self._require(key), self.index
+        self._preserved = {}
+        try:
+            return node, (yield from self._list(node, recursive=recursive)), index
+        finally:
+            self._preserved = None
 
     def has_expired(self, now: int) -> bool:
         """Return whether an ``expire`` command with this time would delete anything."""
         return bool(self._expirations) and self._expirations[0][0] <= now
 
-    def _list(self, node: V2Node, *, recursive: bool) -> Listing:
+    def _list(self, node: V2Node, *, recursive: bool) -> Steps[Listing]:
         listing: Listing = {}
         pending = [node.key] if node.dir else []
         while pending:
             key = pending.pop()
-            listing[key] = list(self._directories[key].values())
-            if recursive:
-                pending += filter(self._directories.__contains__, self._directories[key])
+            children, listing[key] = self._preserve(key), []
+            for name in (yield from sorted_steps(list(children))):
+                if not is_hidden(name, key):
+                    listing[key].append(children[name])
+                    if recursive and children[name].dir:
+                        pending.append(name)
+                yield 1
         return listing
+
+    def _preserve(self, directory: str) -> dict[str, V2Node]:
+        """Return a directory as it was when the current read began. Writers call this before they change it."""
+        if self._preserved is not None and directory not in self._preserved:
+            self._preserved[directory] = self._directories[directory].copy()
+        return (self._preserved or self._directories)[directory]
 
     def _find(self, key: str) -> V2Node | None:
         return self._directories.get(parent_of(key), {}).get(key) if key else V2Node(dir=True)
@@ -122,7 +142,7 @@ class V2Store:
     # --- commands
 
     def apply_steps(self, command: V2Command) -> Steps[V2Event | None]:
-        """Apply a command and return its event, or None for ``expire``. The tree must not be read between steps.
+        """Apply a command and return its event, or None for ``expire``.
 
         Raises:
             V2Error: If the command is rejected.
@@ -202,15 +222,18 @@ class V2Store:
         return node
 
     def _delete_tree(self, command: V2Command, top: V2Node) -> Steps[V2Event]:
-        deleted = [top.key]
+        deleted, self._deleting = [top.key], True
         for key in deleted:
             deleted += self._directories.get(key, ())
             yield 1
         for key in reversed(deleted):
             self._unlink(key)
-            self._directories.pop(key, None)
+            if key in self._directories:
+                self._preserve(key)
+                del self._directories[key]
             self._backend.delete(Bucket.V2, _node_record(key))
             yield 2
+        self._deleting = False
         return self._publish(command, V2Node(key=top.key, dir=top.dir, created_index=top.created_index), top, deleted)
 
     def _publish(
@@ -236,6 +259,7 @@ class V2Store:
             self._expirations.add((node.expiration, node.key))
 
     def _unlink(self, key: str) -> None:
+        self._preserve(parent_of(key))
         node = self._directories[parent_of(key)].pop(key, None)
         if node is not None and node.expiration:
             self._expirations.remove((node.expiration, key))
