@@ -43,7 +43,7 @@ from coord.ops import Delete, Get, Order, Target, Txn
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.fencing import owns
-from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
+from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.owner import OwnerInfo, describe_candidate, parse_owner
@@ -172,12 +172,9 @@ class LeadershipBase(GuardBase):
 
     @property
     def state(self) -> LeaseState:
-        """HELD, UNSURE or LOST.
-
-        The state is UNSURE while a lease renewal is overdue or a transfer is in progress, and LOST after resigning.
-        """
+        """HELD, UNSURE (a renewal is overdue or a transfer is in progress), LOST or RELEASED."""
         found = super().state
-        return LeaseState.UNSURE if self._suspended and found is not LeaseState.LOST else found
+        return LeaseState.UNSURE if self._suspended and found is LeaseState.HELD else found
 
     def remaining(self) -> float:
         """Return the seconds for which leadership is guaranteed, which is 0 during a transfer."""
@@ -530,7 +527,7 @@ class Candidacy(WaitQueue, Generic[L]):
     async def _stay_leader(self, guard: L, until: float) -> bool:
         """Return True at the time `until`, or False as soon as leadership ends."""
         with suppress(LeaseLost, CallTimeout):
-            while guard.state is not LeaseState.LOST:
+            while guard.state not in ENDED:
                 try:
                     if await self._wait_for_deletion(guard, until):
                         guard._mark_lost()
@@ -538,7 +535,7 @@ class Candidacy(WaitQueue, Generic[L]):
                     self._stop_watching()
                 except HistoryLost:
                     guard._mark_lost()
-        return guard.state is not LeaseState.LOST
+        return guard.state not in ENDED
 
     async def _wait_for_deletion(self, guard: L, until: float) -> bool:
         """Return whether the leader's key was deleted, which a leader that never writes would not notice."""

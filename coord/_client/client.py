@@ -47,6 +47,7 @@ from coord._core.ops import span
 from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
 from coord.ops import Get, Order, Target
+from coord.recipes._base.eager import async_finish_calls
 from coord.recipes._methods import AsyncRecipes
 
 SESSION_TTL: Final = 10.0
@@ -190,11 +191,15 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
         most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
-        `every` or `leader_only` function, which is awaited without a timeout.
+        `every` or `leader_only` function, which is awaited without a timeout. In asyncio, calls that were not awaited,
+        such as `put_nowait`, are completed first.
         """
         try:
-            if self._tasks is not None:
-                await self._tasks.close()
+            try:
+                await async_finish_calls(self._ensure_backend())
+            finally:
+                if self._tasks is not None:
+                    await self._tasks.close()
         finally:
             try:
                 await self._ensure_backend().close()

@@ -71,3 +71,9 @@ def timeout_seconds(timeout: Timeout, default: float | None) -> float | None:
 def waits(timeout: Timeout) -> bool:
     """Return whether a call with this timeout waits. A timeout of 0 means a single attempt."""
     return timeout_seconds(timeout, None) != 0
+
+
+def at_least_zero(timeout: Timeout) -> Timeout:
+    """Replace a negative timeout with 0, as `threading.Event.wait` does. Deadline arithmetic yields such values."""
+    number = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    return 0 if isinstance(number, (int, float)) and number < 0 else timeout

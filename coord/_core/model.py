@@ -320,12 +320,13 @@ class LeaseState(enum.Enum):
     """The state of a lease from its owner's point of view.
 
     HELD: The lease is valid. UNSURE: A renewal is overdue, but the lease has not expired yet. LOST: The lease has
-    ended, or must be assumed to have ended; this state is final.
+    ended, or must be assumed to have ended; this state is final. RELEASED: A guard was released normally.
     """
 
     HELD = "held"
     UNSURE = "unsure"
     LOST = "lost"
+    RELEASED = "released"
 
 
 class ConnectionState(enum.Enum):

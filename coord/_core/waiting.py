@@ -169,8 +169,11 @@ def caller() -> object:
 
 
 def async_caller() -> object:
-    """Return the current task."""
-    return asyncio.current_task()
+    """Return the current task, or None outside of one."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
 
 
 def mutex() -> threading.Lock:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar
@@ -88,17 +89,18 @@ class AsyncContended(Generic[A]):
         return named
 
 
-class AsyncGuarded(AsyncContended[A]):
+class AsyncGuarded(AsyncContended[A], ABC):
     """A context manager that is entered only with ownership. Several threads or tasks may share one object."""
 
     _caller: Callable[[], object] = staticmethod(async_caller)
 
-    async def _acquire(self, timeout: Timeout) -> A:
-        raise NotImplementedError
+    @abstractmethod
+    async def _acquire(self, timeout: Timeout, caller: object) -> A:
+        """Wait for ownership on behalf of `caller` and return its guard."""
 
     async def __aenter__(self) -> A:
         owner, runner = self._caller(), async_caller()  # they differ for a reentrant lock with a named owner
-        guard = await self._acquire(self._timeout)
+        guard = await self._acquire(self._timeout, owner)
         await guard.__aenter__()
         guard._kept_in = weakref.ref(self._held)
         # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.

@@ -1,31 +1,57 @@
 """Methods that asyncio code may call without ``await``.
 
 `asyncio.Event.set` and `asyncio.Queue.task_done` are not coroutines, but their counterparts here send a request. They
-start it as a task and return that task. Awaiting it is optional; asyncio logs an error that is never retrieved.
+start it as a task and return that task. Awaiting it is optional; asyncio logs an error that is never retrieved. Closing
+the client waits for these tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
+from coord._core.backend import Backend
+
+logger = logging.getLogger("coord.background")
 T = TypeVar("T")
 
-_running: Final[set[asyncio.Future[Any]]] = set()  # the event loop keeps only weak references to tasks
+STALL_SECONDS: Final = 2.0
+"""How long a closing client waits for the next call to finish."""
+
+_running: Final[dict[asyncio.Future[Any], Backend]] = {}  # the event loop keeps only weak references to tasks
 
 
-def start_call(call: Callable[[], T]) -> T:
+def start_call(_backend: Backend, call: Callable[[], T]) -> T:
     """Run `call`. This is the blocking counterpart of `async_start_call`."""
     return call()
 
 
-def async_start_call(call: Callable[[], Awaitable[T]]) -> asyncio.Future[T]:
+def async_start_call(backend: Backend, call: Callable[[], Awaitable[T]]) -> asyncio.Future[T]:
     """Start `call` as a task."""
     task = asyncio.ensure_future(call(), loop=asyncio.get_running_loop())
-    _running.add(task)
-    task.add_done_callback(_running.discard)
+    _running[task] = backend
+    task.add_done_callback(_forget)
     return task
+
+
+def _forget(task: asyncio.Future[Any]) -> None:
+    del _running[task]
+    if task.cancelled():
+        logger.warning("a background call was cancelled and may not have been applied; await it or close the client")
+
+
+def finish_calls(_backend: Backend) -> None:
+    """Do nothing: blocking calls are never pending."""
+
+
+async def async_finish_calls(backend: Backend) -> None:
+    """Wait for the calls that were started with this backend, for as long as they make progress."""
+    loop = asyncio.get_running_loop()
+    done = pending = {task for task, owner in _running.copy().items() if owner is backend and task.get_loop() is loop}
+    while done and pending and backend.healthy:
+        done, pending = await asyncio.wait(pending, timeout=STALL_SECONDS)
 
 
 class OrderedCalls:
@@ -43,7 +69,7 @@ class AsyncOrderedCalls:
     def __init__(self) -> None:
         self._last: dict[asyncio.AbstractEventLoop, asyncio.Future[Any]] = {}
 
-    def start(self, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def start(self, backend: Backend, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Schedule `call` to run after the earlier ones."""
         loop = asyncio.get_running_loop()
         previous = self._last.get(loop)
@@ -53,7 +79,7 @@ class AsyncOrderedCalls:
                 await asyncio.wait([previous])
             return await call()
 
-        task = self._last[loop] = async_start_call(run)
+        task = self._last[loop] = async_start_call(backend, run)
         task.add_done_callback(lambda _: self._last.get(loop) is task and self._last.pop(loop))
         return task
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import threading
 import warnings
 import weakref
@@ -24,7 +25,7 @@ from typing import Any, ClassVar, Final, Self
 from coord._core import events
 from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async, run_blocking
-from coord._core.durations import Duration, Timeout, seconds, timeout_seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds
 from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.waiting import AsyncMailbox
 from coord.errors import LeaseLost, LockLost, NotOwner
@@ -36,6 +37,9 @@ from coord.recipes._base.wait_queue import Ownership
 logger = logging.getLogger("coord.lock")
 
 GENERATOR_POLL_SECONDS: Final = 0.005
+
+ENDED: Final = (LeaseState.LOST, LeaseState.RELEASED)
+"""The states of a guard that no longer proves ownership."""
 
 _serials: Final = itertools.count()
 
@@ -50,6 +54,7 @@ class GuardBase:
 
     _released = False
     _loss_cause = ""  # set when a request or the release reveals a loss
+    _expires_at = math.inf  # when the client deletes the key of a job or a shard
     _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
@@ -76,8 +81,7 @@ class GuardBase:
         cleanups.append(self._unsubscribe)
 
     def __repr__(self) -> str:
-        state = "RELEASED" if self._released else self.state.name
-        return f"<{self._kind} {self.name!r} {state} fence={self.fence} left={self.remaining():.1f}s>"
+        return f"<{self._kind} {self.name!r} {self.state.name} fence={self.fence} left={self.remaining():.1f}s>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError(f"{self!r} cannot be pickled: ownership belongs to one process")
@@ -109,8 +113,11 @@ class GuardBase:
 
     @property
     def state(self) -> LeaseState:
-        """HELD, UNSURE (a renewal is overdue) or LOST (lost or released), according to the local clock."""
-        return LeaseState.LOST if self._released or self._loss_cause else self._session.state
+        """HELD, UNSURE (a renewal is overdue), LOST or RELEASED, according to the local clock."""
+        # The lease is read first, because it may end right after a concurrent release.
+        overdue = self._expires_at != math.inf and self._backend.now() >= self._expires_at
+        state = LeaseState.LOST if overdue else self._session.state
+        return LeaseState.LOST if self._loss_cause else LeaseState.RELEASED if self._released else state
 
     @property
     def cause(self) -> str:
@@ -119,7 +126,9 @@ class GuardBase:
 
     def remaining(self) -> float:
         """Return the number of seconds for which ownership is guaranteed without another renewal."""
-        return 0.0 if self._released or self._loss_cause else self._session.remaining()
+        if self._released or self._loss_cause:
+            return 0.0
+        return max(0.0, min(self._session.remaining(), self._expires_at - self._backend.now()))
 
     def check(self) -> None:
         """Verify that the guard is still held.
@@ -128,7 +137,7 @@ class GuardBase:
             LockLost: If ownership was lost.
             NotOwner: If the guard was released.
         """
-        if self.state is LeaseState.LOST:
+        if self.state in ENDED:
             raise self._not_owner() if self._released else self._loss()
 
     def require(self, safe: Duration) -> float:
@@ -153,11 +162,10 @@ class GuardBase:
         return NotOwner(f"{self._kind.lower()} {self.name!r} has already been released", name=self.name)
 
     def _is_lost(self) -> bool:
-        # Read the state first: a concurrent release also makes it LOST.
-        return self._interrupted or bool(self._loss_cause) or (self.state is LeaseState.LOST and not self._released)
+        return self._interrupted or self.state is LeaseState.LOST
 
     def _has_ended(self) -> bool:
-        return self._interrupted or self.state is LeaseState.LOST
+        return self._interrupted or self.state in ENDED
 
     def _wake_waiters(self) -> None:
         for is_set, wake in tuple(self._waiters):
@@ -282,7 +290,7 @@ class AsyncGuardEvent:
         mailbox = AsyncMailbox()
         self._waiters.append(waiter := (self._is_set, mailbox.post))
         try:
-            return self.is_set() or await mailbox.wait(timeout_seconds(timeout, None))
+            return self.is_set() or await mailbox.wait(timeout_seconds(at_least_zero(timeout), None))
         finally:
             self._waiters.remove(waiter)
 

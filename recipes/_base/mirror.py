@@ -35,9 +35,6 @@ class Mirror(ABC, Generic[C]):
         label: Description for log messages, such as "the registered instances".
     """
 
-    snapshot: Any
-    """The latest state, which is immutable. Only the mirrors of views provide it, along with `diff`."""
-
     _reports_every_revision: ClassVar[bool] = False
     """Whether `next` also returns, with an empty list, after a write that changes nothing visible."""
 
@@ -59,14 +56,6 @@ class Mirror(ABC, Generic[C]):
     @abstractmethod
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
         """Apply the events of one revision, and return the changes."""
-
-    def diff(self, before: Any, after: Any) -> list[C]:
-        """Return the changes between two values of `snapshot`. If `before` is None, every entry is new."""
-        raise NotImplementedError
-
-    def restore(self, state: Any, revision: int) -> None:
-        """Use the contents of a state file until the first read."""
-        raise NotImplementedError
 
     def move(self, backend: Backend) -> None:
         """Switch to another backend of the same client. No call may be in progress."""
@@ -141,3 +130,14 @@ class Mirror(ABC, Generic[C]):
         watch, self._watch = self._watch, None
         if watch is not None:
             watch.close()
+
+
+class DiffMirror(Mirror[C]):
+    """A mirror whose states can be compared, so that any number of readers can follow it at their own pace."""
+
+    snapshot: Any
+    """The latest state, which is immutable."""
+
+    @abstractmethod
+    def diff(self, before: Any, after: Any) -> list[C]:
+        """Return the changes between two values of `snapshot`. If `before` is None, every entry is new."""

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from coord._core.backend import Backend
 from coord._core.keys import to_bytes
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.mirror import Mirror, logger
+from coord.recipes._base.mirror import DiffMirror, logger
 
 V = TypeVar("V")
 C = TypeVar("C")
@@ -72,7 +72,7 @@ class RangeSnapshot(Mapping[bytes, V]):
         return self._copied
 
 
-class SnapshotMirror(Mirror[C], Generic[V, C]):
+class SnapshotMirror(DiffMirror[C], Generic[V, C]):
     """A mirror that parses each key into a value. Any thread may take a snapshot."""
 
     def __init__(self, backend: Backend, start: bytes, end: bytes, label: str) -> None:

@@ -12,6 +12,7 @@ import weakref
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from coord._core import fork
@@ -21,11 +22,11 @@ from coord._core.durations import Timeout
 from coord._core.waiting import AsyncMailbox, Listeners, Mailbox, async_caller
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.state_file import StateFile
+from coord.recipes._base.mirror import DiffMirror, Mirror
 
 C = TypeVar("C")  # a change
 M = TypeVar("M", bound=Mirror[Any])
+D = TypeVar("D", bound=DiffMirror[Any])
 B = TypeVar("B", Mailbox, AsyncMailbox)
 
 logger = logging.getLogger("coord.live")
@@ -140,7 +141,6 @@ class LiveViewBase(Generic[M]):
         self._opening = threading.Lock()  # only ever acquired without blocking
         self._following: FollowTask[M] | None = None
         self._running: Background | None = None
-        self._file: StateFile | None = None
         self._closed = False
 
     def __repr__(self) -> str:
@@ -249,9 +249,13 @@ class LiveViewBase(Generic[M]):
         try:
             await follower.next(deadline)
         except CallTimeout as late:
-            if self._file is None or not self._file.load(follower.restore):
+            if (path := self._restore(follower)) is None:
                 raise
-            logger.warning("%s: the server is unreachable; using %s", self._label, self._file.path, exc_info=late)
+            logger.warning("%s: the server is unreachable; using %s", self._label, path, exc_info=late)
+
+    def _restore(self, follower: M) -> Path | None:
+        """Load the last known state from a file into the mirror. Return the file, or None if there is none."""
+        return None
 
     def _stop(self) -> Background | None:
         self._closed = True
@@ -321,7 +325,7 @@ class AsyncOpenable(LiveViewBase[M]):
         """Do slow work after changes, such as writing the state file, in a second background task."""
 
 
-class AsyncLiveView(AsyncOpenable[M], Generic[M, C]):
+class AsyncLiveView(AsyncOpenable[D], Generic[D, C]):
     """A view whose changes can be iterated over."""
 
     async def changes(self) -> AsyncIterator[C]:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple, TypeVar
 
 from coord._core.backend import Backend
-from coord._core.durations import Timeout
+from coord._core.durations import Timeout, at_least_zero
 from coord.errors import CallTimeout, WaitTimeout
 from coord.recipes._base.retry import timeout_error
 from coord.recipes._base.wait_queue import acquire_options
@@ -41,6 +41,6 @@ class WaitLimit(NamedTuple):
 
 
 def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
-    """Convert a `timeout` argument. None and DEFAULT wait forever, and 0 does not wait."""
-    _, deadline, wait = acquire_options(backend, 0, timeout)
+    """Convert a `timeout` argument. None and DEFAULT wait forever, and 0 or less does not wait."""
+    _, deadline, wait = acquire_options(backend, 0, at_least_zero(timeout))
     return WaitLimit(deadline, wait)

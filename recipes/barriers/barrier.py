@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
-from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, RangeResult, TxnResult, WatchEvent
 from coord._core.validation import check_int
@@ -328,7 +328,7 @@ class AsyncBarrier(Named):
     ) -> None:
         super().__init__(client, name)
         self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
-        self._timeout = timeout_seconds(timeout, None)
+        self._timeout = timeout_seconds(at_least_zero(timeout), None)
         self._ttl = ttl_seconds(ttl)
         async_check_callback(action)
         self._action = action

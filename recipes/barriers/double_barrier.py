@@ -18,7 +18,7 @@ from typing import Final, Self
 
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, timeout_seconds, ttl_seconds
+from coord._core.durations import Duration, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import WatchEvent
 from coord._core.validation import check_int
@@ -159,7 +159,7 @@ class AsyncDoubleBarrier(Named):
         super().__init__(client, name)
         self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout_seconds(timeout, None)
+        self._timeout = timeout_seconds(at_least_zero(timeout), None)
         self._party: Participant | None = None
         self._entering = threading.Lock()  # only ever acquired without blocking
 

@@ -100,7 +100,7 @@ class AsyncEvent(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been set.
         """
-        return self._writes.start(partial(self._write, SET, timeout))
+        return self._writes.start(self._client._backend, partial(self._write, SET, timeout))
 
     def clear(self, *, timeout: Timeout = DEFAULT) -> Awaitable[None]:
         """Clear the flag, so that later calls to `wait` block.
@@ -108,7 +108,7 @@ class AsyncEvent(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been cleared.
         """
-        return self._writes.start(partial(self._write, CLEAR, timeout))
+        return self._writes.start(self._client._backend, partial(self._write, CLEAR, timeout))
 
     async def is_set(self) -> bool:
         """Return whether the flag is set.

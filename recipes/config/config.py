@@ -11,6 +11,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.backend import Backend
@@ -149,8 +150,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         self._saved_texts: Mapping[str, str] | None = None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
-        if cache is not None:
-            self._file = StateFile(cache, self.prefix, logger)
+        self._file = None if cache is None else StateFile(cache, self.prefix, logger)
 
     # --- the shown state
 
@@ -239,6 +239,9 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             self._unknown_fields.add(path)
             logger.warning("%s: the stored key %r is not a field of the model and is ignored", self._label, path)
 
+    def _restore(self, follower: ConfigMirror[T]) -> Path | None:
+        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
+
     def _follow(self) -> ConfigMirror[T]:
         follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
         if self._following is not None:  # of the parent process
@@ -262,7 +265,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         error = follower.snapshot.error
         if follower.snapshot.valid or error is None:
             return
-        if self._file is None or not self._file.load(follower.restore):
+        if not self._restore(follower):
             raise error
 
     async def _consume(self, following: FollowTask[ConfigMirror[T]], news: AsyncMailbox, backend: Backend) -> None:

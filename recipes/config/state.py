@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid
-from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.mirror import DiffMirror
 from coord.recipes.config.history import ConfigDifference
 from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, changed_fields
 from coord.recipes.config.rollout import Process, Rollout, parse_rollout, visible_texts
@@ -70,7 +70,7 @@ class ConfigState(Generic[T]):
     rollout: Rollout | None = None
 
 
-class ConfigMirror(Mirror[ConfigChange[T]]):
+class ConfigMirror(DiffMirror[ConfigChange[T]]):
     """Mirrors the keys of a configuration. An invalid state never replaces a valid one."""
 
     _reports_every_revision = True  # a writer waits for its revision even if the change is invisible to it

@@ -309,7 +309,7 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         options = acquire_options(self._client._backend, self._ttl, limit)
         await run_async(self._job().reset(describe_caller(self._client), options))
 
-    async def _acquire(self, timeout: Timeout) -> AsyncOnceGuard:
+    async def _acquire(self, timeout: Timeout, caller: object = None) -> AsyncOnceGuard:
         job, by = self._job(), describe_caller(self._client)
         backend, enter = self._client._backend, functools.partial(job.enter, by)
         if self._wait:

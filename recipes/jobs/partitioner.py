@@ -32,14 +32,14 @@ from coord._core.coroutines import async_as_coroutine
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, prefix_end
-from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase
 from coord.recipes._base.keys import looks_like_place, quoted
-from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.mirror import DiffMirror
 from coord.recipes._base.retry import ATTEMPT_SECONDS, grace_period_end
 from coord.recipes._base.view import AsyncLiveView
 from coord.recipes._base.wait_queue import Ownership, Waiter
@@ -133,7 +133,7 @@ class GroupKeys:
         return int(number)
 
 
-class GroupMirror(Mirror[Any]):
+class GroupMirror(DiffMirror[Any]):
     """Members and owners, kept up to date from events.
 
     Attributes:
@@ -206,8 +206,6 @@ class ShardBase(GuardBase):
     _loss_type: ClassVar[type[LeaseLost]] = ShardLost
     _release_ends_block: ClassVar[bool] = True
 
-    release_deadline = inf  # The time by which the client deletes the key.
-
     def __init__(
         self,
         backend: Backend,
@@ -219,19 +217,10 @@ class ShardBase(GuardBase):
         self.number = number
         super().__init__(backend, f"{name}/{number}", ownership, on_lost)
 
-    @property
-    def state(self) -> LeaseState:
-        """HELD, UNSURE or LOST. See `GuardBase.state`."""
-        return LeaseState.LOST if self._backend.now() >= self.release_deadline else super().state
-
-    def remaining(self) -> float:
-        """Return the seconds for which ownership is guaranteed. See `GuardBase.remaining`."""
-        return max(0.0, min(super().remaining(), self.release_deadline - self._backend.now()))
-
     def _release_by(self, deadline: float) -> None:
         """Schedule the shard to be released no later than this time."""
-        self.release_deadline = min(self.release_deadline, deadline)
-        self._backend.limit(self._ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
+        self._expires_at = min(self._expires_at, deadline)
+        self._backend.limit(self._ticket, self._expires_at, partial(_key_is_gone, weakref.ref(self)))
 
     @property
     def _ticket(self) -> Ticket:
@@ -334,7 +323,7 @@ class Share(GroupMirror):
     def snapshot(self) -> Owned:
         """The shards that this member owns and is not releasing."""
         # The copy is needed because the task may claim another shard at the same time.
-        held = {number: shard for number, shard in self._held.copy().items() if shard.state is not LeaseState.LOST}
+        held = {number: shard for number, shard in self._held.copy().items() if shard.state not in ENDED}
         return MappingProxyType(held)
 
     def diff(self, before: Owned | None, after: Owned) -> list[ShardChange[ShardBase]]:
@@ -452,7 +441,7 @@ class Share(GroupMirror):
                 owner = self.owners.get(number)
                 if self.revision >= shard.fence and (owner is None or owner.key != shard.key):
                     shard._mark_lost()
-                if shard.state is LeaseState.LOST:
+                if shard.state in ENDED:
                     del shards[number]
 
     async def _claim(self, number: int, until: float) -> None:
@@ -510,7 +499,7 @@ class Share(GroupMirror):
         """Leave the group and release all shards. Calling this again has no effect."""
         declared, self._declared = self._declared, None
         self.close()
-        shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
+        shards, self._held = [shard for shard in self._held.values() if shard.state not in ENDED], {}
         deadline = self._backend.now() + self._options.grace
         for shard in shards:
             shard._release_by(deadline)

@@ -208,7 +208,7 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
 
         return call
 
-    async def _acquire(self, timeout: Timeout) -> AsyncUniqueGuard:
+    async def _acquire(self, timeout: Timeout, caller: object = None) -> AsyncUniqueGuard:
         backend, by = self._client._backend, describe_caller(self._client)
         make_guard = functools.partial(AsyncUniqueGuard, backend, self.name, on_lost=self._on_lost)
         runs = UniqueRuns(backend, self._key, make_guard)

@@ -69,19 +69,20 @@ class AsyncAcquirable(AsyncGuarded[A]):
     _releasing: set[Any] | None = None
 
     @overload
-    async def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> A: ...
+    def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> Coroutine[Any, Any, A]: ...
 
     @overload
-    async def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]: ...
+    def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> Coroutine[Any, Any, A | Literal[False]]: ...
 
-    async def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]:
+    def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> Coroutine[Any, Any, A | Literal[False]]:
         """Acquire the lock, like `threading.Lock.acquire`.
 
         This object keeps the guard. If both are garbage-collected, the lock is released with a `RuntimeWarning`.
 
         Args:
             blocking: False to return immediately if the lock is held.
-            timeout: How long to wait. -1 and None wait forever. The default is the constructor's timeout.
+            timeout: How long to wait. None waits forever, and the default is the constructor's timeout. As in
+                `threading`, -1 waits forever for a lock, and a negative timeout does not wait for a semaphore.
 
         Returns:
             The guard, which is truthy, or False if `blocking` or `timeout` ended the wait.
@@ -91,14 +92,18 @@ class AsyncAcquirable(AsyncGuarded[A]):
             CallTimeout: If the server was unreachable.
             UsageError: If a non-blocking call has a timeout.
         """
+        # The caller is determined here, because `asyncio.wait_for` may run the coroutine in another task.
+        return self._acquire_for(self._caller(), blocking, timeout)
+
+    async def _acquire_for(self, caller: object, blocking: bool, timeout: Timeout) -> A | Literal[False]:
         if not blocking and timeout not in (DEFAULT, None, -1):
             raise UsageError("cannot specify a timeout for a non-blocking call")
-        caller = self._caller()
+        caller = caller or self._caller()
         if blocking and timeout is DEFAULT:
-            guard = await self._acquire(self._timeout)
+            guard = await self._acquire(self._timeout, caller)
         else:
             try:
-                guard = await self._take(0 if not blocking else None if timeout == -1 else timeout)
+                guard = await self._take(self._wait_time(timeout) if blocking else 0, caller)
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
@@ -182,19 +187,23 @@ class AsyncAcquirable(AsyncGuarded[A]):
         backend = self._client._backend
         return lock_contenders(await run_async(self._queue(backend).places(call_deadline(backend, timeout), limit)))
 
-    async def _take(self, timeout: Timeout) -> A:
+    @staticmethod
+    def _wait_time(timeout: Timeout) -> Timeout:
+        return None if timeout == -1 else timeout
+
+    async def _take(self, timeout: Timeout, caller: object) -> A:
         if self._releasing:
             await async_finish_releases(self._releasing)
         backend = self._client._backend
-        return await self._contend(backend, acquire_options(backend, self._ttl, timeout))
+        return await self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
 
-    async def _contend(self, backend: Backend, options: AcquireOptions) -> A:
+    async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
         return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
 
-    async def _acquire(self, timeout: Timeout) -> A:
+    async def _acquire(self, timeout: Timeout, caller: object) -> A:
         try:
-            return await self._take(timeout)
+            return await self._take(timeout, caller)
         except LockTimeout as late:
             raise await self._with_holder(late) from None
         except CertificateError as error:

@@ -159,7 +159,7 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
 
         return named
 
-    async def _contend(self, backend: Backend, options: AcquireOptions) -> AsyncMultiGuard:
+    async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncMultiGuard:
         own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)
         return await run_async(take_all(backend, self._names, describe_caller(self._client), options, own))
 

@@ -188,9 +188,9 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
     def _caller(self) -> Hashable:
         return self._owner or async_caller()
 
-    async def _contend(self, backend: Backend, options: AcquireOptions) -> AsyncReentrantGuard:
+    async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncReentrantGuard:
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
-        owner = (self._key, self._caller())
+        owner = (self._key, caller)
         with holds.lock:
             gate = holds.gates.setdefault(owner, async_mutex())
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())

@@ -16,7 +16,7 @@ from typing import Final
 
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout
+from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord._core.validation import check_int
@@ -200,6 +200,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     """
 
     _guard = AsyncPermit
+    _wait_time = staticmethod(at_least_zero)
 
     def __init__(
         self,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Generic, TypeVar
@@ -17,6 +16,26 @@ from coord._core.durations import Duration
 
 J = TypeVar("J")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
+
+
+class Received(list[J]):
+    """The unsettled jobs that one thread or task has received from `get`, oldest first.
+
+    `task_done` does not name its job. While several jobs are outstanding, its calls are therefore only counted, so that
+    a crash in the middle of a batch loses none of them.
+
+    Attributes:
+        done: The number of calls to `task_done`.
+    """
+
+    done = 0
+
+    def drain(self) -> list[tuple[J, bool]]:
+        """Remove all jobs, and return each with whether it succeeded. The newest `done` jobs did."""
+        outcomes = [(job, position >= len(self) - self.done) for position, job in enumerate(self)]
+        self.clear()
+        self.done = 0
+        return outcomes
 
 
 class Delivery(Generic[J]):
@@ -39,9 +58,9 @@ class Delivery(Generic[J]):
         """
         return self._take(timeout)
 
-    def _unfinished(self) -> deque[J]:
+    def _unfinished(self) -> Received[J]:
         """Return the jobs that the current thread has received from `get`, oldest first."""
-        jobs: deque[J] = vars(self._local).setdefault("jobs", deque())
+        jobs: Received[J] = vars(self._local).setdefault("jobs", Received())
         return jobs
 
 
@@ -51,7 +70,7 @@ class AsyncDelivery(Generic[A]):
     _take: Callable[[Duration | None], Coroutine[Any, Any, A]]
 
     def __init__(self) -> None:
-        self._by_task: dict[object, deque[A]] = {}
+        self._by_task: dict[object, Received[A]] = {}
 
     def take(self, *, timeout: Duration | None = None) -> PendingJob[A]:
         """Take the next job, waiting if necessary: ``async with queue.take() as job: ...`` or ``await queue.take()``.
@@ -65,12 +84,12 @@ class AsyncDelivery(Generic[A]):
         """
         return PendingJob(lambda: self._take(timeout))
 
-    def _unfinished(self) -> deque[A]:
+    def _unfinished(self) -> Received[A]:
         """Return the jobs that the current task has received from `get`, oldest first."""
         task = asyncio.current_task()
         if task is not None and task not in self._by_task:
             task.add_done_callback(lambda done: self._by_task.pop(done).clear())
-        return self._by_task.setdefault(task, deque())
+        return self._by_task.setdefault(task, Received())
 
 
 class PendingJob(Generic[A]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -11,11 +10,11 @@ from typing import Any, ClassVar
 
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
-from coord._core.model import DEFAULT, LeaseState
+from coord._core.model import DEFAULT
 from coord.errors import CoordError, JobLost, LeaseLost
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.failures import SHUTDOWN
-from coord.recipes._base.guard import AsyncGuard, GuardBase, notify_loss
+from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, notify_loss
 from coord.recipes.queue.claim import Claim
 
 
@@ -41,7 +40,6 @@ class JobBase(GuardBase):
         self.value, self.put_at = claim.content.value, claim.content.put_at
         self._claim = claim
         self._visibility_timeout = visibility_timeout
-        self._expires_at = math.inf
         super().__init__(claim.backend, claim.requeuer.keys.queue, claim.place, on_lost)
 
     @property
@@ -61,18 +59,9 @@ class JobBase(GuardBase):
         return f"{metadata.get('task') or 'pid'} {metadata.get('pid', 0)} on {metadata.get('host', '?')}"
 
     @property
-    def state(self) -> LeaseState:
-        """HELD, UNSURE (a lease renewal is overdue) or LOST (lost, acknowledged or requeued)."""
-        return LeaseState.LOST if self._backend.now() >= self._expires_at else super().state
-
-    @property
     def cause(self) -> str:
         """Why ownership ended (see `JobLost`); empty while the job is held."""
         return super().cause or ("overdue" if self._backend.now() >= self._expires_at else "")
-
-    def remaining(self) -> float:
-        """Return the number of seconds for which no other consumer can receive the job."""
-        return max(0.0, min(super().remaining(), self._expires_at - self._backend.now()))
 
     def extend(self, visibility_timeout: Duration | None = None) -> None:
         """Restart the visibility timeout, optionally with a different length. Does nothing if the queue has none.
@@ -113,9 +102,9 @@ class JobBase(GuardBase):
     async def _leave(self, error: BaseException | None) -> None:
         """Acknowledge the job, or requeue it if the block raised. Either way it is no longer held afterwards."""
         try:
-            if error is None and self.state is not LeaseState.LOST:
+            if error is None and self.state not in ENDED:
                 await self._ack(DEFAULT)
-            elif error is not None and self.state is not LeaseState.LOST:
+            elif error is not None and self.state not in ENDED:
                 with contextlib.suppress(CoordError):  # the block's exception wins; the release also requeues
                     await self._fail(error)
         finally:

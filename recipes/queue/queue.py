@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
 
 from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
-from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.errors import CoordError, QueueEmpty, QueueFull, UsageError, WaitTimeout
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.eager import AsyncOrderedCalls, async_start_call
 from coord.recipes._base.keys import quoted
@@ -27,7 +27,7 @@ from coord.recipes.barriers.event import write_state
 from coord.recipes.queue.admin import ActiveJob, list_active, purge_jobs
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.dead import DeadJob, list_dead, remove_dead
-from coord.recipes.queue.delivery import AsyncDelivery
+from coord.recipes.queue.delivery import AsyncDelivery, Received
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
 from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
 from coord.recipes.queue.head import QueueHead
@@ -144,7 +144,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         In asyncio the request is sent in the background, in call order. Awaiting the result is optional, but it is the
         only way to catch `QueueFull` and other errors.
         """
-        return self._background_puts.start(partial(self._put, self._new_job(item, DEFAULT_PRIORITY, 0, None, None), 0))
+        job = self._new_job(item, DEFAULT_PRIORITY, 0, None, None)
+        return self._background_puts.start(self._client._backend, partial(self._put, job, 0))
 
     def get(self, block: bool = True, timeout: Duration | None = None) -> Coroutine[Any, Any, Any]:
         """Take the next job and return its item. Call `task_done` from the same thread or task to acknowledge it.
@@ -167,7 +168,10 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         return self.get(block=False)
 
     def task_done(self) -> Awaitable[None]:
-        """Acknowledge the oldest job that the current thread or task has received from `get`.
+        """Acknowledge the job that the current thread or task has received from `get`.
+
+        Several outstanding jobs are acknowledged together, once this method has been called for each of them. If `get`
+        is called before that, the calls apply to the newest jobs, and the older ones are requeued as failed.
 
         In asyncio the request is sent in the background, and awaiting the result is optional.
 
@@ -178,7 +182,9 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         """
         if not (jobs := self._unfinished()):
             raise UsageError("task_done() called too many times, or from a different thread or task than get()")
-        return async_start_call(partial(self._acknowledge, jobs.popleft()))
+        jobs.done += 1
+        outcomes = jobs.drain() if jobs.done == len(jobs) else []
+        return async_start_call(self._client._backend, partial(self._settle, outcomes))
 
     async def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -313,29 +319,41 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         if not self.maxsize:
             deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
             return await run_async(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
-        limit = wait_limit(self._client._backend, timeout)
+        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative one
         put = self._producer().put(job, AcquireOptions(self._ttl, *limit))
         return await run_async(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
     async def _take(self, timeout: Duration | None) -> AsyncJob:
         await self._background_puts.flush()
         make_job = partial(AsyncJob, visibility_timeout=self._visibility, on_lost=self._on_lost)
-        limit = wait_limit(self._client._backend, timeout)
+        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative one
         take = self._consumer().take(AcquireOptions(self._ttl, *limit), make_job)
         job = await run_async(limit.run(self._client._backend, take, self._error(QueueEmpty, "has no job available")))
         job.extend()
         return job
 
-    async def _get(self, unfinished: deque[AsyncJob], timeout: Duration | None) -> Any:
+    async def _get(self, unfinished: Received[AsyncJob], timeout: Duration | None) -> Any:
+        if unfinished.done:
+            with suppress(CoordError):  # these jobs are redelivered, which is no reason to fail this call
+                await self._settle(unfinished.drain())
         job = await self._take(timeout)
         item = job.item
         unfinished.append(job)
         return item
 
     @staticmethod
-    async def _acknowledge(job: AsyncJob) -> None:
-        async with job:  # unlike ack(), this releases the job even if the request fails
-            pass
+    async def _settle(outcomes: list[tuple[AsyncJob, bool]]) -> None:
+        """Acknowledge the jobs that succeeded and requeue the others, then raise the first error."""
+        errors = []
+        for job, succeeded in outcomes:
+            try:
+                async with job:  # unlike ack(), this releases the job even if the request fails
+                    if not succeeded:
+                        await job.nack(reason="task_done() was not called")
+            except CoordError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)

@@ -8,6 +8,7 @@ import random
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, replace
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -200,8 +201,8 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         self._has_consumer = cache is not None
         self._saved: RangeSnapshot[Instance] | None = None
         super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
-        if cache is not None:
-            self._file = StateFile(cache, {"service": service, "layout": layout, "tags": self._tags}, logger)
+        described = {"service": service, "layout": layout, "tags": self._tags}
+        self._file = None if cache is None else StateFile(cache, described, logger)
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -292,6 +293,9 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
             return
         if self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision):
             self._saved = snapshot
+
+    def _restore(self, follower: InstanceMirror) -> Path | None:
+        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
 
     def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)

@@ -235,3 +235,23 @@ def test_asyncio_barrier_and_event(library: str) -> None:
                 await b.wait()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("late", [-0.001, -1])
+def test_negative_timeouts_of_events_barriers_and_queues(make: Any, late: float) -> None:
+    assert make.Event().wait(late) is False
+    with pytest.raises(threading.BrokenBarrierError):
+        make.Barrier(2, timeout=late).wait()
+    jobs = make.Queue(1)
+    for call in (jobs.get, partial(jobs.put, "a")):
+        with pytest.raises(ValueError, match="timeout"):
+            call(timeout=late)
+
+
+def test_negative_timeouts_of_locks(locks: Any) -> None:
+    with pytest.raises(ValueError, match="timeout"):
+        locks.Lock().acquire(timeout=-0.001)
+    pool = locks.BoundedSemaphore(value=1)
+    with pool:
+        assert pool.acquire(timeout=-0.001) is False
+        assert pool.acquire(timeout=-1) is False

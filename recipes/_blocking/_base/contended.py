@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import copy
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar
@@ -69,17 +70,18 @@ class Contended(Generic[A]):
         return named
 
 
-class Guarded(Contended[A]):
+class Guarded(Contended[A], ABC):
     """A context manager that is entered only with ownership. Several threads or tasks may share one object."""
 
     _caller: Callable[[], object] = staticmethod(caller)
 
-    def _acquire(self, timeout: Timeout) -> A:
-        raise NotImplementedError
+    @abstractmethod
+    def _acquire(self, timeout: Timeout, caller: object) -> A:
+        """Wait for ownership on behalf of `caller` and return its guard."""
 
     def __enter__(self) -> A:
         owner, runner = self._caller(), caller()  # they differ for a reentrant lock with a named owner
-        guard = self._acquire(self._timeout)
+        guard = self._acquire(self._timeout, owner)
         guard.__enter__()
         guard._kept_in = weakref.ref(self._held)
         # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.

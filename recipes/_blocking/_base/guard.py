@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, timeout_seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds
 from coord._core.model import DEFAULT, TxnResult
 from coord._core.waiting import Mailbox
 from coord.recipes._base.guard import BlockGuard, GuardBase
@@ -35,7 +35,7 @@ class GuardEvent:
         mailbox = Mailbox()
         self._waiters.append(waiter := (self._is_set, mailbox.post))
         try:
-            return self.is_set() or mailbox.wait(timeout_seconds(timeout, None))
+            return self.is_set() or mailbox.wait(timeout_seconds(at_least_zero(timeout), None))
         finally:
             self._waiters.remove(waiter)
 

@@ -11,7 +11,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.waiting import Mailbox, caller
 from coord.recipes._base.client import Background
-from coord.recipes._base.view import C, FollowTask, LiveViewBase, M, reopen_after_fork
+from coord.recipes._base.view import C, D, FollowTask, LiveViewBase, M, reopen_after_fork
 
 B = TypeVar("B", Mailbox, Mailbox)
 
@@ -63,7 +63,7 @@ class Openable(LiveViewBase[M]):
         """Do slow work after changes, such as writing the state file, in a second background task."""
 
 
-class LiveView(Openable[M], Generic[M, C]):
+class LiveView(Openable[D], Generic[D, C]):
     """A view whose changes can be iterated over."""
 
     def changes(self) -> Iterator[C]:

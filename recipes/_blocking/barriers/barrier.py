@@ -8,7 +8,7 @@ from typing import Final
 
 from coord._core.callables import call, check_callback
 from coord._core.coroutines import as_coroutine, run_blocking
-from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import BarrierBroken
@@ -58,7 +58,7 @@ class Barrier(Named):
     ) -> None:
         super().__init__(client, name)
         self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
-        self._timeout = timeout_seconds(timeout, None)
+        self._timeout = timeout_seconds(at_least_zero(timeout), None)
         self._ttl = ttl_seconds(ttl)
         check_callback(action)
         self._action = action

@@ -7,7 +7,7 @@ import threading
 from typing import Final, Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, timeout_seconds, ttl_seconds
+from coord._core.durations import Duration, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.validation import check_int
 from coord.errors import NotOwner, UsageError, WaitTimeout
 from coord.recipes._base.client import Named, RecipeClient
@@ -53,7 +53,7 @@ class DoubleBarrier(Named):
         super().__init__(client, name)
         self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout_seconds(timeout, None)
+        self._timeout = timeout_seconds(at_least_zero(timeout), None)
         self._party: Participant | None = None
         self._entering = threading.Lock()  # only ever acquired without blocking
 

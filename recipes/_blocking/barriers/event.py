@@ -52,7 +52,7 @@ class Event(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been set.
         """
-        return self._writes.start(partial(self._write, SET, timeout))
+        return self._writes.start(self._client._backend, partial(self._write, SET, timeout))
 
     def clear(self, *, timeout: Timeout = DEFAULT) -> None:
         """Clear the flag, so that later calls to `wait` block.
@@ -60,7 +60,7 @@ class Event(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been cleared.
         """
-        return self._writes.start(partial(self._write, CLEAR, timeout))
+        return self._writes.start(self._client._backend, partial(self._write, CLEAR, timeout))
 
     def is_set(self) -> bool:
         """Return whether the flag is set.

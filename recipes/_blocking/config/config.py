@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.backend import Backend
@@ -132,8 +133,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         self._saved_texts: Mapping[str, str] | None = None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
-        if cache is not None:
-            self._file = StateFile(cache, self.prefix, logger)
+        self._file = None if cache is None else StateFile(cache, self.prefix, logger)
 
     # --- the shown state
 
@@ -222,6 +222,9 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             self._unknown_fields.add(path)
             logger.warning("%s: the stored key %r is not a field of the model and is ignored", self._label, path)
 
+    def _restore(self, follower: ConfigMirror[T]) -> Path | None:
+        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
+
     def _follow(self) -> ConfigMirror[T]:
         follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
         if self._following is not None:  # of the parent process
@@ -245,7 +248,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         error = follower.snapshot.error
         if follower.snapshot.valid or error is None:
             return
-        if self._file is None or not self._file.load(follower.restore):
+        if not self._restore(follower):
             raise error
 
     def _consume(self, following: FollowTask[ConfigMirror[T]], news: Mailbox, backend: Backend) -> None:

@@ -147,7 +147,7 @@ class Once(Guarded[OnceGuard]):
         options = acquire_options(self._client._backend, self._ttl, limit)
         run_blocking(self._job().reset(describe_caller(self._client), options))
 
-    def _acquire(self, timeout: Timeout) -> OnceGuard:
+    def _acquire(self, timeout: Timeout, caller: object = None) -> OnceGuard:
         job, by = self._job(), describe_caller(self._client)
         backend, enter = self._client._backend, functools.partial(job.enter, by)
         if self._wait:

@@ -109,7 +109,7 @@ class Unique(Guarded[UniqueGuard]):
 
         return call
 
-    def _acquire(self, timeout: Timeout) -> UniqueGuard:
+    def _acquire(self, timeout: Timeout, caller: object = None) -> UniqueGuard:
         backend, by = self._client._backend, describe_caller(self._client)
         make_guard = functools.partial(UniqueGuard, backend, self.name, on_lost=self._on_lost)
         runs = UniqueRuns(backend, self._key, make_guard)

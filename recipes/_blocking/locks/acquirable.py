@@ -47,7 +47,8 @@ class Acquirable(Guarded[A]):
 
         Args:
             blocking: False to return immediately if the lock is held.
-            timeout: How long to wait. -1 and None wait forever. The default is the constructor's timeout.
+            timeout: How long to wait. None waits forever, and the default is the constructor's timeout. As in
+                `threading`, -1 waits forever for a lock, and a negative timeout does not wait for a semaphore.
 
         Returns:
             The guard, which is truthy, or False if `blocking` or `timeout` ended the wait.
@@ -57,14 +58,18 @@ class Acquirable(Guarded[A]):
             CallTimeout: If the server was unreachable.
             UsageError: If a non-blocking call has a timeout.
         """
+        # The caller is determined here, because `asyncio.wait_for` may run the coroutine in another task.
+        return self._acquire_for(self._caller(), blocking, timeout)
+
+    def _acquire_for(self, caller: object, blocking: bool, timeout: Timeout) -> A | Literal[False]:
         if not blocking and timeout not in (DEFAULT, None, -1):
             raise UsageError("cannot specify a timeout for a non-blocking call")
-        caller = self._caller()
+        caller = caller or self._caller()
         if blocking and timeout is DEFAULT:
-            guard = self._acquire(self._timeout)
+            guard = self._acquire(self._timeout, caller)
         else:
             try:
-                guard = self._take(0 if not blocking else None if timeout == -1 else timeout)
+                guard = self._take(self._wait_time(timeout) if blocking else 0, caller)
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
@@ -148,19 +153,23 @@ class Acquirable(Guarded[A]):
         backend = self._client._backend
         return lock_contenders(run_blocking(self._queue(backend).places(call_deadline(backend, timeout), limit)))
 
-    def _take(self, timeout: Timeout) -> A:
+    @staticmethod
+    def _wait_time(timeout: Timeout) -> Timeout:
+        return None if timeout == -1 else timeout
+
+    def _take(self, timeout: Timeout, caller: object) -> A:
         if self._releasing:
             finish_releases(self._releasing)
         backend = self._client._backend
-        return self._contend(backend, acquire_options(backend, self._ttl, timeout))
+        return self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
 
-    def _contend(self, backend: Backend, options: AcquireOptions) -> A:
+    def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
         return run_blocking(self._queue(backend).take(describe_caller(self._client), options, own))
 
-    def _acquire(self, timeout: Timeout) -> A:
+    def _acquire(self, timeout: Timeout, caller: object) -> A:
         try:
-            return self._take(timeout)
+            return self._take(timeout, caller)
         except LockTimeout as late:
             raise self._with_holder(late) from None
         except CertificateError as error:

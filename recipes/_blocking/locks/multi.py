@@ -70,7 +70,7 @@ class Locks(Acquirable[MultiGuard]):
 
         return named
 
-    def _contend(self, backend: Backend, options: AcquireOptions) -> MultiGuard:
+    def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> MultiGuard:
         own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)
         return run_blocking(take_all(backend, self._names, describe_caller(self._client), options, own))
 

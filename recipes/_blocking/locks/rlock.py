@@ -67,9 +67,9 @@ class RLock(Acquirable[ReentrantGuard]):
     def _caller(self) -> Hashable:
         return self._owner or caller()
 
-    def _contend(self, backend: Backend, options: AcquireOptions) -> ReentrantGuard:
+    def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> ReentrantGuard:
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
-        owner = (self._key, self._caller())
+        owner = (self._key, caller)
         with holds.lock:
             gate = holds.gates.setdefault(owner, mutex())
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())

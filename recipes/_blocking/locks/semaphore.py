@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout
+from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.recipes._base.client import RecipeClient, call_deadline
@@ -48,6 +48,7 @@ class Semaphore(Acquirable[Permit]):
     """
 
     _guard = Permit
+    _wait_time = staticmethod(at_least_zero)
 
     def __init__(
         self,

@@ -8,6 +8,7 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from coord._core.backend import Backend
@@ -85,8 +86,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         self._has_consumer = cache is not None
         self._saved: RangeSnapshot[Instance] | None = None
         super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
-        if cache is not None:
-            self._file = StateFile(cache, {"service": service, "layout": layout, "tags": self._tags}, logger)
+        described = {"service": service, "layout": layout, "tags": self._tags}
+        self._file = None if cache is None else StateFile(cache, described, logger)
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -177,6 +178,9 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             return
         if self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision):
             self._saved = snapshot
+
+    def _restore(self, follower: InstanceMirror) -> Path | None:
+        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
 
     def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)

@@ -179,6 +179,9 @@ def test_repr() -> None:
     place.clock.advance(7)
     assert repr(held) == f"<Lock 'stock' LOST fence={held.fence} left=0.0s>"
     held.release()
+    assert "LOST" in repr(held)
+    with lock as held:
+        pass
     assert "RELEASED" in repr(held)
     assert repr(lock) == "<Lock 'stock' ttl=10>"
 

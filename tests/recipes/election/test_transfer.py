@@ -39,7 +39,7 @@ def test_the_target_leads_and_candidates_in_front_lose_their_keys(by: str) -> No
     found = election.leader()
     assert found is not None
     assert found.text == "c"
-    assert leader.state is LeaseState.LOST
+    assert leader.state is LeaseState.RELEASED
     assert leader.ended
     assert leader.cause == "withdrawn"
     assert len(client.requests) == 4, "the queue, the transaction, the ledger's deletion; and our own look"

@@ -103,7 +103,7 @@ def test_the_guard_may_be_released_from_another_thread() -> None:
 
 
 def test_what_an_ended_thread_or_task_acquired_can_be_released_by_others() -> None:
-    """`asyncio.gather`, fixtures and, in Python 3.11, `asyncio.wait_for` run `acquire` in a separate task."""
+    """Test fixtures acquire and release in separate tasks."""
     place = Place()
     lock = Lock(place.client(), "stock")
     in_thread(lock.acquire)()
@@ -123,7 +123,8 @@ def test_a_block_may_be_left_in_another_thread_and_releases_its_own_guard() -> N
     with ThreadPoolExecutor(1) as other:
         held = other.submit(pool.__enter__).result()
         pool.__exit__(None, None, None)
-        assert held.state is LeaseState.LOST
+        assert held.state is LeaseState.RELEASED
+        assert not held.lost.wait(-0.001)
         held = other.submit(pool.acquire).result()
         with pool as mine:
             mine.release()
@@ -182,3 +183,23 @@ def test_blocks_that_share_an_owner_each_release_their_own_guard() -> None:
         assert not second.ended
         other.submit(lock.__exit__, None, None, None).result()
         assert not lock.locked()
+
+
+def test_the_task_that_calls_acquire_is_the_holder_even_if_another_task_runs_it() -> None:
+    """Before Python 3.12, `asyncio.wait_for` runs its coroutine in a new task."""
+
+    async def release(lock: Any) -> None:
+        await lock.release()
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            for lock, times in ((client.lock("a"), 1), (client.rlock("b"), 2)):
+                for _ in range(times):
+                    assert await asyncio.create_task(lock.acquire(blocking=False))
+                with pytest.raises(NotOwner):
+                    await asyncio.create_task(release(lock))
+                for _ in range(times):
+                    assert await lock.release()
+                assert not await lock.locked()
+
+    asyncio.run(main())

@@ -30,7 +30,7 @@ def test_all_of_them_are_held_and_released() -> None:
         assert Lock(other, "b").acquire(blocking=False) is False
         assert 9 < held.remaining() <= 10
     assert keys(place) == []
-    assert held.state is LeaseState.LOST
+    assert held.state is LeaseState.RELEASED
     with pytest.raises(NotOwner):
         held.release()
 

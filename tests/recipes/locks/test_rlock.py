@@ -149,7 +149,11 @@ def test_asyncio() -> None:
         async with lock as outer, lock as inner:
             assert inner.fence == outer.fence
             assert inner.depth == 2
-            assert await asyncio.create_task(lock.acquire(blocking=False)) is False, "another task is another owner"
+
+            async def try_acquire() -> object:
+                return await lock.acquire(blocking=False)
+
+            assert await asyncio.create_task(try_acquire()) is False, "another task is another owner"
         assert keys(place) == []
         named = AsyncRLock(client, "stock", owner="job-7")
         async with named as mine:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from pathlib import Path
 
 import pytest
 
 import coord
+from coord.recipes.queue.queue import AsyncQueue
 from tests.recipes.queue.test_queue import drain, mail_queue
 from tests.support.direct_backend import Place, Stuck
 from tests.support.waiting import PATIENCE, in_thread
 
 
-def test_task_done_acknowledges_the_callers_oldest_job(place: Place) -> None:
+def test_a_batch_is_acknowledged_only_when_it_is_complete(place: Place) -> None:
     mail, other = mail_queue(place, 0, 1), mail_queue(place)
     assert [mail.get(), mail.get()] == [0, 1]
     with pytest.raises(ValueError, match="different thread"):
@@ -24,7 +26,16 @@ def test_task_done_acknowledges_the_callers_oldest_job(place: Place) -> None:
         mail.task_done()
     with pytest.raises(ValueError, match="too many times"):
         mail.task_done()
-    assert drain(other) == [1]
+    assert drain(other) == [0, 1]
+
+
+def test_a_job_whose_task_done_was_skipped_is_retried(place: Place) -> None:
+    mail = mail_queue(place, "fails", "succeeds")
+    assert [mail.get(), mail.get()] == ["fails", "succeeds"]
+    mail.task_done()
+    assert mail.get_nowait() == "fails"
+    mail.task_done()
+    assert mail.depth().total == 0
 
 
 def test_join_waits_for_jobs_in_progress(place: Place) -> None:
@@ -66,3 +77,29 @@ def test_the_job_of_a_task_that_fails_is_redelivered() -> None:
 
     with pytest.warns(RuntimeWarning, match="task_done"):
         asyncio.run(main())
+
+
+def test_closing_the_client_completes_calls_that_were_not_awaited(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with coord.aio.connect(f"embedded://{tmp_path}") as client:
+            mail = client.queue("mail")
+            for number in range(20):
+                mail.put_nowait(number)
+            client.event("sent").set()
+        async with coord.aio.connect(f"embedded://{tmp_path}") as client:
+            assert await client.queue("mail").qsize() == 20
+            assert await client.event("sent").is_set()
+
+    asyncio.run(main())
+
+
+def test_a_call_that_the_end_of_the_event_loop_cancels_is_logged(
+    place: Place, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        mail = AsyncQueue(place.client(), "mail")
+        for number in range(20):
+            mail.put_nowait(number)
+
+    asyncio.run(main())
+    assert "may not have been applied" in caplog.text

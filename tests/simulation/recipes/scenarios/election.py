@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any
 
 from coord._client.leases.ledger import Ticket
-from coord._core.model import EventKind, LeaseState, WatchEvent
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import (
     CallTimeout,
     CoordError,
@@ -36,7 +36,7 @@ from coord.errors import (
 )
 from coord.ops import Put, Txn, missing
 from coord.recipes._base.fencing import FencedTxnBase
-from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.guard import ENDED, GuardBase
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
 from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, RoleReport
@@ -204,7 +204,7 @@ class ElectionScenario(LockScenario):
                 ):
                     guard = reported.leader
                     self.enter(guard)
-                elif reported.leader is not None and reported.leader.state is LeaseState.LOST:
+                elif reported.leader is not None and reported.leader.state in ENDED:
                     raise Violation(f"{reported.leader!r} is reported to lead")
                 elif guard is not None and reported.leader is None:
                     self.guards.pop(guard.key, None)

@@ -24,6 +24,7 @@ from coord._core.backend import Backend
 from coord._core.model import EventKind, LeaseState, WatchEvent
 from coord.errors import ClosedError
 from coord.ops import Get
+from coord.recipes._base.guard import ENDED
 from coord.recipes._base.wait_queue import Ownership
 from coord.recipes._blocking.jobs.partitioner import Shard
 from coord.recipes.jobs.partitioner import Share, ShareOptions
@@ -115,14 +116,14 @@ class PartitionerScenario(Scenario):
 
     def _believed(self) -> list[Shard]:
         """Return the shards that members believe they own, except on revoked leases, which they cannot detect yet."""
-        self._guards = [each for each in self._guards if each.state is not LeaseState.LOST]
+        self._guards = [each for each in self._guards if each.state not in ENDED]
         return [each for each in self._guards if each.lease not in self.world.revoked]
 
     def _may_finish(self, client: SimClient, shard: Shard) -> bool:
         """True if the lease is alive and the grace period has not ended."""
         session = shard._ticket.session
         alive = session.state is not LeaseState.LOST and session.lease not in self.world.revoked
-        return alive and not client.crashed and not client.closing and client.backend.now() < shard.release_deadline
+        return alive and not client.crashed and not client.closing and client.backend.now() < shard._expires_at
 
     async def _finish(self, client: SimClient, shards: Sequence[Shard]) -> None:
         entry = (client, shards)
