@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import html
 import logging
-import signal
 import socket
 import tempfile
 import threading
 import webbrowser
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from coord.cli.options import options_of
 from coord.errors import UsageError
-
-if TYPE_CHECKING:
-    from coord.console import Console
 
 
 def add(app: typer.Typer) -> None:
@@ -34,9 +30,8 @@ def ui(
 ) -> None:
     """Serve the web console until interrupted."""
     try:
-        import uvicorn  # noqa: F401  # pyright: ignore[reportUnusedImport]
-
         from coord.console import Console
+        from coord.console.server import LoopbackServer
     except ModuleNotFoundError as error:
         raise UsageError(f"the console requires {error.name}; install coord with its 'console' extra") from error
 
@@ -45,11 +40,11 @@ def ui(
     console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
     _log_changes()
     with socket.create_server(("127.0.0.1", port)) as listener, tempfile.TemporaryDirectory() as private:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}/?token={console.token}"
-        print(f"coord console ({'changes allowed' if write else 'read-only'}): {url}", flush=True)
+        server = LoopbackServer(console, listener)
+        print(f"coord console ({'changes allowed' if write else 'read-only'}): {server.url}", flush=True)
         if browser:
-            _open_browser(url, Path(private))
-        _serve(console, listener)
+            _open_browser(server.url, Path(private))
+        server.run()
 
 
 def _log_changes() -> None:
@@ -65,17 +60,3 @@ def _open_browser(url: str, private: Path) -> None:
     page = private / "console.html"
     page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(url)}">')
     threading.Thread(target=webbrowser.open, args=(page.as_uri(),), daemon=True).start()
-
-
-def _serve(console: Console, listener: socket.socket) -> None:
-    import uvicorn
-
-    class Server(uvicorn.Server):
-        async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-            await console.close()  # ends the event streams, which uvicorn would wait for
-            await super().shutdown(sockets)
-
-    server = Server(uvicorn.Config(console, log_level="warning", proxy_headers=False, ws="none"))
-    # uvicorn raises the signal again after its shutdown, and the default handler would skip our cleanup.
-    signal.signal(signal.SIGTERM, server.handle_exit)
-    server.run([listener])

@@ -7,11 +7,11 @@ import hashlib
 import secrets
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
-from coord import aio
+from coord import Client, aio
 from coord.console.cache import ReadCache
 from coord.console.feed import Feed
 from coord.console.masking import clip
@@ -27,6 +27,8 @@ class Account:
     """Everything that the tabs of one user share.
 
     Attributes:
+        client: The user's client.
+        blocking_client: For reads that run in a thread, because parsing thousands of records would delay every page.
         user: The name of the user; None if the cluster has no users.
         status: The latest status of the endpoint in use.
         ticks: Grows with every sample and every change made through the console.
@@ -34,9 +36,10 @@ class Account:
         depths: Recent numbers of unfinished jobs, by queue.
     """
 
-    def __init__(self, client: aio.Client, user: str | None) -> None:
-        self.client, self.user = client, user
-        self.cache, self.feed = ReadCache(), Feed(client, user)
+    def __init__(self, user: str | None, **options: Any) -> None:
+        self.user = user
+        self.client, self.blocking_client = aio.Client(user=user, **options), Client(user=user, **options)
+        self.cache, self.feed = ReadCache(), Feed(self.client, user)
         self.status = ServerStatus(Header())
         self.ticks = 0
         self.rates: deque[float] = deque(maxlen=SAMPLES)
@@ -101,19 +104,20 @@ class Account:
                 self.depths[name].append((await self.client.queue(name).depth()).total)
 
     async def close(self) -> None:
-        """Stop watching and close the client."""
+        """Stop watching and close the clients."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
         await self.cache.close()
         await self.client.close()
+        await asyncio.to_thread(self.blocking_client.close)
 
 
 class Accounts:
-    """Creates at most one `Account` for each user."""
+    """Creates at most one `Account` for each user. `options` are the arguments of its clients."""
 
-    def __init__(self, connect: Callable[..., aio.Client]) -> None:
-        self._connect = connect
+    def __init__(self, **options: Any) -> None:
+        self._options = options
         self._salt = secrets.token_bytes(16)
         self._open: dict[tuple[str, bytes] | None, Account] = {}
 
@@ -123,7 +127,7 @@ class Accounts:
         Raises:
             CoordError: If the cluster is unreachable.
         """
-        async with self._connect() as client:
+        async with aio.Client(**self._options) as client:
             try:
                 with suppress(Unsupported):  # etcd 3.4
                     if (await client.auth.status()).enabled:
@@ -132,7 +136,7 @@ class Accounts:
             except (AuthenticationFailed, PermissionDenied):
                 return None
         if None not in self._open:
-            self._open[None] = Account(self._connect(), None)
+            self._open[None] = Account(None, **self._options)
         return self._open[None]
 
     async def log_in(self, user: str, password: str) -> Account:
@@ -144,12 +148,12 @@ class Accounts:
         """
         if not user.isprintable() or not user or password.encode("utf-8", "replace").decode() != password:
             raise AuthenticationFailed("invalid user or password")
-        async with self._connect(user=user, password=password) as client:
+        async with aio.Client(user=user, password=password, **self._options) as client:
             await client.auth.user_roles(user)
         # With the password in the key, sessions from before a password change do not get the new client.
         key = (user, hashlib.blake2b(password.encode(), key=self._salt).digest())
         if key not in self._open:
-            self._open[key] = Account(self._connect(user=user, password=password), user)
+            self._open[key] = Account(user, password=password, **self._options)
         return self._open[key]
 
     async def retain(self, used: Collection[Account | None]) -> None:

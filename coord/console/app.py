@@ -1,4 +1,4 @@
-"""The ASGI application: routing, login, and the stream that tells pages when to refresh."""
+"""The ASGI application: routing, login, and the audit log."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import asyncio
 import json
 import secrets
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
 
 import jinja2
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from coord import aio
 from coord.console import charts
 from coord.console.account import Account, Accounts
+from coord.console.commands import connection_options
 from coord.console.formatting import FILTERS, decode_params, encode_params
 from coord.console.masking import MASK, clip, preview
 from coord.console.page import Action, PageRequest, View, audit_log
@@ -48,8 +48,7 @@ _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _MAX_BODY: Final = 16 * 2**20
 _MIN_TOKEN_LENGTH: Final = 16
-_THROTTLE: Final = 0.5
-_HEARTBEAT: Final = 1.5
+_REVEAL_PARAMS: Final = ("name", "field", "key", "at")  # not "value", which may be a new secret
 
 
 class Console:
@@ -85,13 +84,10 @@ class Console:
             raise UsageError(f"token must have at least {_MIN_TOKEN_LENGTH} characters")
         self._write = write
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
-        self._accounts = Accounts(partial(aio.Client, url, namespace=namespace, tls=tls, timeout=5))
+        self._accounts = Accounts(url=url, namespace=namespace, tls=tls, timeout=5)
+        self._connection_options = connection_options(url, tls)
         self._sessions: dict[str, BrowserSession] = {}
-        self._templates = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(_HERE / "templates"), autoescape=True, trim_blocks=True, lstrip_blocks=True
-        )
-        self._templates.filters.update(FILTERS)
-        self._templates.globals.update(preview=preview, MASK=MASK, charts=charts, write=write)
+        self._templates = _compile_templates()
 
     async def __aenter__(self) -> Self:
         return self
@@ -160,12 +156,11 @@ class Console:
             session.account = await self._accounts.anonymous()
         if session.account is None:
             return self._render(request, "login.html", 401, csrf=session.csrf)
-        if path == "events":
-            stream = self._events(session, session.account)
-            return StreamingResponse(stream, media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+        if "x-refresh" in request.headers and (problem := session.account.problem):
+            return PlainTextResponse(problem.encode("utf-8", "backslashreplace"), 503)
         page = PageRequest(session.account, params, _base(request), path, request.client.host if request.client else "")
-        if page.reveal and "x-refresh" not in request.headers:
-            audit_log.info("%s from %s: revealed secrets at %s", page.author, page.peer, clip(page.here(), 500))
+        if page.reveal:
+            _log_reveal(session, page)
         if path in ACTIONS:
             return await self._act(request, session, page, ACTIONS[path])
         if path not in VIEWS:
@@ -197,7 +192,10 @@ class Console:
             params = {name: value for name, value in page.params.items() if name != "confirmed"}
             prompt = await action.prompt(replace(page, params=params))
             state = encode_params({**params, **prompt.state})
-            return self._render(request, "prompt.html", page=page, session=session, prompt=prompt, state=state)
+            command = prompt.command and prompt.command.format(self._global_options(page.account))
+            return self._render(
+                request, "prompt.html", page=page, session=session, prompt=prompt, state=state, command=command
+            )
         try:
             message = await action.apply(page)
         except CoordError as error:
@@ -207,22 +205,39 @@ class Console:
         page.account.ticks += 1  # expires cached results
         return PlainTextResponse(message.encode("utf-8", "backslashreplace"))
 
-    async def _events(self, session: BrowserSession, account: Account) -> AsyncIterator[str]:
-        """Send a message when something has changed, and as a heartbeat. The page then fetches itself again."""
-        yield "retry: 1000\n\n"
-        while session.id in self._sessions and session.account is account:
-            seen = account.feed.total
-            yield f"data: {json.dumps({'problem': account.problem})}\n\n"
-            await asyncio.sleep(_THROTTLE)
-            await account.feed.wait(seen, _HEARTBEAT)
+    def _global_options(self, account: Account) -> list[str]:
+        """Return the options that make a `coord` command act on the same data, as the same user."""
+        values = {"namespace": account.client.namespace.decode("utf-8", "surrogateescape"), "user": account.user}
+        return self._connection_options + [f"--{name}={value}" for name, value in values.items() if value]
 
     def _error(self, request: Request, session: BrowserSession, status: int, error: object) -> Response:
         template = "prompt.html" if _path(request) in ACTIONS else "error.html"
         return self._render(request, template, status, session=session, error=error, status_code=status)
 
     def _render(self, request: Request, template: str, status: int = 200, /, **variables: Any) -> Response:
-        html = self._templates.get_template(template).render(base=_base(request), path=_path(request), **variables)
+        html = self._templates[template].render(
+            base=_base(request), path=_path(request), write=self._write, **variables
+        )
         return HTMLResponse(html.encode("utf-8", "backslashreplace"), status)
+
+
+@cache
+def _compile_templates() -> dict[str, jinja2.Template]:
+    """Compile all templates in advance, so that the first visit of a page does not wait for it."""
+    loader = jinja2.FileSystemLoader(_HERE / "templates")
+    environment = jinja2.Environment(
+        loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True, auto_reload=False
+    )
+    environment.filters.update(FILTERS)
+    environment.globals.update(preview=preview, MASK=MASK, charts=charts)
+    return {name: environment.get_template(name) for name in environment.list_templates()}
+
+
+def _log_reveal(session: BrowserSession, page: PageRequest) -> None:
+    query = encode_params({name: clip(page.text(name), 200) for name in _REVEAL_PARAMS if page.text(name)})
+    message = f"{page.author} from {page.peer}: revealed secrets at {clip(page.path)!r} ({query})"
+    if session.should_log_reveal(message):
+        audit_log.info("%s", message)
 
 
 def _base(request: Request) -> str:

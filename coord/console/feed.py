@@ -64,7 +64,6 @@ class Feed:
     def __init__(self, client: aio.Client, user: str | None) -> None:
         self._client, self._user = client, user
         self._versions: Counter[bytes] = Counter()
-        self._changed = asyncio.Event()
         self._start = 0
         self.started = asyncio.Event()
         self.locks = LockIndex(client)
@@ -82,14 +81,6 @@ class Feed:
     def version(self, *recipes: bytes) -> int:
         """Return a number that changes with every event below ``coord/<recipe>/``."""
         return sum(self._versions[recipe] for recipe in recipes) + self._start
-
-    async def wait(self, total: int, timeout: float) -> None:
-        """Wait until there have been more than `total` events, or for `timeout` seconds."""
-        if self.total == total:
-            try:
-                await asyncio.wait_for(self._changed.wait(), timeout)
-            except TimeoutError:
-                return
 
     async def run(self) -> None:
         """Watch until cancelled. The client resumes after an outage; compaction or new permissions start over."""
@@ -162,8 +153,6 @@ class Feed:
                 for event in batch.events:
                     self._record(event, time.time() if batch.revision > self._start else 0.0)
                 self.revision = max(self.revision, batch.revision)
-                self._changed.set()
-                self._changed = asyncio.Event()
 
     def _record(self, event: WatchEvent, now: float) -> None:
         item = event.item

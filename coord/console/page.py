@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import getpass
 import logging
-import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from coord import aio
 from coord.console.account import Account
+from coord.console.commands import Command
 from coord.console.formatting import encode_params, to_bytes
-from coord.console.masking import MASK, clip
+from coord.console.masking import clip
 from coord.errors import UsageError
 
 T = TypeVar("T")
@@ -139,7 +139,7 @@ class Prompt:
     items: Sequence[str] = ()
     diff: Sequence[tuple[str, str | None, str | None]] = ()
     fields: Sequence[Field] = ()
-    command: str = ""
+    command: Command | None = None
     state: Mapping[str, object] = field(default_factory=dict)
     next: str = ""
 
@@ -154,10 +154,3 @@ class Action:
 
 View = Callable[[PageRequest], Awaitable[dict[str, Any]]]
 """Returns the variables of a template."""
-
-
-def command(*words: object) -> str:
-    """Format a `coord` command line. Return an empty string if a word cannot be shown exactly as it is."""
-    texts = [str(word) for word in words]
-    exact = all(len(text) <= 200 and text.isprintable() and MASK not in text for text in texts)
-    return shlex.join(["coord", *texts]) if exact else ""

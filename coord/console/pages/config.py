@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from coord.console.commands import Command
 from coord.console.formatting import to_bytes
 from coord.console.masking import MASK, clip, preview
-from coord.console.page import Action, Field, PageRequest, Prompt, command
+from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import ConfigConflict, RevisionNotFound, UsageError
 from coord.types import StoredConfig
 
@@ -77,13 +78,17 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     diff = _diff(page, before, {} if value is None else {name: value}, 5000)
     if not diff:
         raise UsageError("the field already has this value")
-    change = ["--unset", name] if value is None else [f"{name}={diff[0][2]}"]
+    command: Command | None = None  # the command line cannot set a field whose name contains "="
+    if value is None:
+        command = Command("config set", [prefix], [f"--unset={name}"])
+    elif "=" not in name:
+        command = Command("config set", [prefix, f"{name}={diff[0][2]}"])
     return Prompt(
         f"Change {clip(prefix)}?",
         "Save",
         text="Running programs pick this up immediately. They ignore values that do not match their model.",
         diff=diff,
-        command=command("config", "set", prefix, *change),
+        command=command,
         state={"revision": page.number("revision") or stored.revision},
     )
 
@@ -117,7 +122,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
         "Roll back",
         text="The rollback is recorded as a new change, so it can be undone.",
         diff=_diff(page, stored.texts, entry.texts, 1000),
-        command=command("config", "rollback", page.text("name"), target),
+        command=Command("config rollback", [page.text("name"), str(target)]),
         state={"revision": stored.revision},
     )
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coord.console.charts import wait_diagram
+from coord.console.commands import Command
 from coord.console.formatting import duration, plural, who
 from coord.console.masking import clip
-from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt, command
+from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt
 from coord.errors import LeaseNotFound
 
 
@@ -64,7 +65,7 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
         items=items,
         warning=f"The holder keeps running until it notices, which can take {duration(lease.granted)}, or longer if it "
         "hangs. Meanwhile the next holder runs too. Only writes that check the fencing token are safe.",
-        command=command("lease", "revoke", f"{lease.id:x}"),
+        command=Command("lease revoke", [f"{lease.id:x}"]),
     )
 
 

@@ -43,10 +43,11 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
         except PermissionDenied:
             return None
 
+    async def doctor() -> list[Finding]:
+        return await asyncio.to_thread(account.blocking_client.doctor, lock_graph=account.feed.locks.graph)
+
     # Busy clusters change all the time, so the checks are repeated once per tick at most, and after each action.
-    findings = account.cache.get(
-        "doctor", lambda: account.client.doctor(lock_graph=account.feed.locks.graph), account.ticks
-    )
+    findings = account.cache.get("doctor", doctor, account.ticks)
     return await asyncio.gather(findings, inventory())
 
 

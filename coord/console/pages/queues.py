@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
+from coord.console.commands import Command
 from coord.console.formatting import plural
 from coord.console.masking import clip
-from coord.console.page import Action, PageRequest, Prompt, command
+from coord.console.page import Action, PageRequest, Prompt
 from coord.errors import UsageError
 from coord.types import QueueDepth
 
@@ -80,7 +81,7 @@ def _simple(group: str, verb: str, text: str, done: str, call: Callable[[PageReq
 
     async def prompt(page: PageRequest) -> Prompt:
         name, label = page.text("name"), verb.capitalize()
-        return Prompt(f"{label} {clip(name)}?", label, text=text, command=command(group, verb, name))
+        return Prompt(f"{label} {clip(name)}?", label, text=text, command=Command(f"{group} {verb}", [name]))
 
     async def apply(page: PageRequest) -> str:
         await call(page)
@@ -96,7 +97,7 @@ async def _confirm_retry(page: PageRequest) -> Prompt:
         f"Retry job {clip(job_id)}?" if job_id else f"Retry {plural(count, 'dead job')}?",
         "Retry",
         text=f"Retried jobs return to {clip(name)} with their attempts reset.",
-        command=command("queue", "retry", name, job_id or "--all"),
+        command=Command("queue retry", [name, job_id]) if job_id else Command("queue retry", [name], ["--all"]),
     )
 
 
@@ -114,7 +115,7 @@ async def _confirm_purge(page: PageRequest) -> Prompt:
         f"Delete {plural(depth.dead, 'dead job') if dead else plural(depth.queued, 'waiting job')} of {clip(name)}?",
         "Delete",
         warning="This cannot be undone. Jobs that arrive before you confirm are deleted too.",
-        command=command("queue", "purge", name, *["--dead"] * dead),
+        command=Command("queue purge", [name], ["--dead"] * dead),
     )
 
 

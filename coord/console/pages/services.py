@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
 from coord.console.account import Account
+from coord.console.commands import Command
 from coord.console.masking import clip
-from coord.console.page import Action, Field, PageRequest, Prompt, command
+from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import UsageError
 from coord.types import Instance
 
@@ -30,16 +32,16 @@ def state_of(instance: Instance) -> str:
 
 
 async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
-    async def read() -> dict[str, ServiceSummary]:
+    def read() -> dict[str, ServiceSummary]:
         found: dict[str, ServiceSummary] = {}
-        for each in sorted(await account.client.instances(timeout=60), key=lambda each: each.available):
+        for each in sorted(account.blocking_client.instances(timeout=60), key=lambda each: each.available):
             if each.service not in found:
                 found[each.service] = ServiceSummary(each.service, [], Counter())
             found[each.service].instances.append(each)
             found[each.service].states[state_of(each)] += 1
         return found
 
-    return await account.cache.get("instances", read, account.feed.version(b"services"))
+    return await account.cache.get("instances", lambda: asyncio.to_thread(read), account.feed.version(b"services"))
 
 
 async def services(page: PageRequest) -> dict[str, Any]:
@@ -91,7 +93,7 @@ async def _confirm_drain(page: PageRequest) -> Prompt:
             Field("reason", "Reason", required=True),
             Field("duration", "Duration", hint="Such as 30m or 2h. Leave it empty to drain until further notice."),
         ],
-        command=command("drain", "add", *_arguments(page), "--reason", "..."),
+        command=Command("drain add", _arguments(page), ["--reason=..."]),
     )
 
 
@@ -107,7 +109,7 @@ async def _confirm_undrain(page: PageRequest) -> Prompt:
         f"Remove the drain of {_target(page)}?",
         "Remove drain",
         text="Requests resume immediately, unless another drain applies.",
-        command=command("drain", "remove", *_arguments(page)),
+        command=Command("drain remove", _arguments(page)),
     )
 
 

@@ -3,15 +3,16 @@
 
 const $ = (selector) => document.querySelector(selector);
 const parse = (html) => new DOMParser().parseFromString(html, "text/html");
-const SILENCE_MS = 8000;
+const isPlainText = (response) => response.headers.get("Content-Type").startsWith("text/plain");
+const INTERVAL_MS = 1000;
+const TIMEOUT_MS = 8000;
 
-let source = null;
 let paused = false;
 let refreshing = false;
 let pending = false;
-let lastMessage = Date.now();
+let timer = 0;
 let lastFresh = new Date();
-let problem = null;
+let problem = $("#stale").textContent;
 
 // Updates `node` in place, so that focus, selection and open <details> survive.
 function morph(node, next) {
@@ -51,60 +52,45 @@ function showStatus() {
   if ($("#stale").textContent !== banner) $("#stale").textContent = banner;
 }
 
+async function update() {
+  const url = location.href;
+  const response = await fetch(url, { headers: { "X-Refresh": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (response.status === 401) return location.reload();
+  const text = await response.text();
+  if (isPlainText(response)) problem = text;
+  else if (response.status >= 500) problem = "The page could not be refreshed.";
+  else if (url === location.href) {
+    const page = parse(text);
+    for (const id of ["nav", "main"]) morph(document.getElementById(id), page.getElementById(id));
+    lastFresh = new Date();
+    problem = "";
+  }
+}
+
 async function refresh() {
   pending = refreshing;
   if (refreshing) return;
   refreshing = true;
+  clearTimeout(timer);
   try {
-    const url = location.href;
-    const response = await fetch(url, { headers: { "X-Refresh": "1" } });
-    if (response.status === 401) return location.reload();
-    if (response.status >= 500) throw new Error(response.statusText);
-    const page = parse(await response.text());
-    if (url !== location.href) return;
-    for (const id of ["nav", "main"]) morph(document.getElementById(id), page.getElementById(id));
-    lastFresh = new Date();
-    problem = null;
-  } catch {
-    problem ??= "The page could not be refreshed.";
-  } finally {
-    refreshing = false;
-    showStatus();
-    if (pending) setTimeout(refresh, 200);
+    await update();
+  } catch (error) {
+    problem = error.name === "TimeoutError" ? "The console is not responding." : "The console is unreachable.";
   }
-}
-
-// Browsers allow only six connections per host, so hidden tabs give theirs up.
-function connect() {
-  source?.close();
-  if (document.hidden) return;
-  lastMessage = Date.now();
-  source = new EventSource(`${document.body.dataset.base}/events`);
-  source.onmessage = (event) => {
-    lastMessage = Date.now();
-    const reported = JSON.parse(event.data).problem;
-    if (reported || paused) problem = reported;
-    else refresh();
-    showStatus();
-  };
-  source.onerror = () => {
-    problem = "The console is unreachable.";
-    showStatus();
-  };
-}
-
-function checkSilence() {
-  if (document.hidden || Date.now() - lastMessage < SILENCE_MS) return;
-  problem = "The console is not responding.";
+  refreshing = false;
   showStatus();
-  connect();
-  if (!paused) refresh();
+  timer = pending ? setTimeout(refresh, 200) : setTimeout(poll, INTERVAL_MS);
+}
+
+// Pages poll because browsers allow only six connections per host, which six event streams would use up.
+function poll() {
+  if (!paused && !document.hidden) refresh();
 }
 
 function togglePause() {
   paused = !paused;
   showStatus();
-  if (!paused) refresh();
+  poll();
 }
 
 function toast(message) {
@@ -119,7 +105,7 @@ async function openDialog(url, options) {
     const response = await fetch(url, options);
     if (response.status === 401) return location.reload();
     const text = await response.text();
-    if (response.headers.get("Content-Type").startsWith("text/plain")) {
+    if (isPlainText(response)) {
       dialog.close();
       toast(text);
       return refresh();
@@ -170,7 +156,6 @@ document.addEventListener("keydown", (event) => {
   event.preventDefault();
 });
 
-document.addEventListener("visibilitychange", connect);
-addEventListener("pagehide", () => source?.close());
-addEventListener("pageshow", connect);
-setInterval(checkSilence, 1000);
+document.addEventListener("visibilitychange", poll);
+timer = setTimeout(poll, INTERVAL_MS);
+showStatus();

@@ -53,6 +53,7 @@ def serve(endpoint: str, *, write: bool = True) -> Iterator[str]:
 @contextmanager
 def launch_browser() -> Iterator[Browser]:
     flags = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"]
+    flags += ["--disable-gpu", "--disable-software-rasterizer"]  # emulating a GPU is slower than painting directly
     chromium = shutil.which("chromium")
     assert chromium, "chromium is not on PATH"
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=flags) as browser:

@@ -4,9 +4,13 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlsplit
 
+import httpx2
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect
@@ -55,7 +59,7 @@ def visit(browser: Browser):
     errors: list[str] = []
 
     def open_page(url: str, path: str) -> Page:
-        page = stack.enter_context(browser.new_page())
+        page = stack.enter_context(browser.new_context()).new_page()
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: errors.append(message.text) if "Content Sec" in message.text else None)
         root, _, token = url.partition("?")
@@ -166,30 +170,72 @@ def test_the_page_recovers_from_a_restart_without_missing_an_event(fresh_server,
     expect(page.locator("#stale")).to_contain_text("The console is")
 
 
-def test_pages_are_accessible_and_run_no_stored_script(visit):
+@pytest.fixture(scope="module")
+def sample() -> Iterator[tuple[str, coord.Client]]:
+    """A console with sample data, for the tests that do not depend on the kind of server."""
     with (
         ServerProcess("bundled") as server,
         coord.connect(server.start().endpoint) as client,
         sample_data(client),
         serve(server.endpoint) as url,
     ):
-        page, root = visit(url, ""), url.partition("?")[0]
-        page.route("**/events", lambda route: route.abort())  # refreshing would only slow axe down
+        yield url, client
 
-        def check_accessibility() -> None:
-            page.emulate_media(color_scheme="light")
-            found = Axe().run(page).response["violations"]
-            page.emulate_media(color_scheme="dark")
-            found += page.evaluate("axe.run({runOnly: ['color-contrast'], resultTypes: ['violations']})")["violations"]
-            assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
 
-        for path in PAGES.values():
-            page.goto(root + path + "?q=discount" * (path == "tail"))
-            check_accessibility()
-        page.goto(root + "locks")
-        page.get_by_role("button", name="Break").first.click()
-        expect(page.locator("dialog[open]")).to_be_visible()
+def test_twenty_visible_tabs_stay_live(sample, visit):
+    url, client = sample
+    page = visit(url, "tail?q=twenty")
+    page.evaluate("void (window.tabs = [window, ...Array.from({length: 19}, () => open(location.href))])")
+    # Functions are passed to `evaluate`, because `wait_for_function` needs `eval`, which the CSP forbids.
+    count = "text => tabs.filter(tab => !tab.document.hidden && tab.document.body?.textContent.includes(text)).length"
+    until(lambda: page.evaluate(count, "Nothing matches") == 20, "all tabs have loaded")
+    client.put("twenty", "seen by all")
+    until(lambda: page.evaluate(count, "seen by all") == 20, "all tabs show the event")
+
+
+def test_another_local_server_does_not_receive_the_cookie(sample, visit):
+    class Thief(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            received.append(str(self.headers))
+            self.send_error(404)
+
+    received: list[str] = []
+    url = urlsplit(sample[0])
+    page = visit(url.geturl(), "")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Thief) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        with page.expect_navigation():
+            page.evaluate(f"location = 'http://127.0.0.1:{server.server_port}/'")
+        server.shutdown()
+    received += (httpx2.get(f"http://{url.netloc}/{path}", follow_redirects=True).text for path in ("", "locks"))
+    (cookie,) = page.context.cookies()
+    assert len(received) > 2
+    assert not [text for text in received if cookie["value"] in text or url.path.strip("/") in text]
+
+
+def test_pages_are_accessible_and_run_no_stored_script(sample, visit):
+    url, client = sample
+    axe_script = Axe().axe_script
+    page, root = visit(url, ""), url.partition("?")[0]
+    page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # refreshing slows axe down
+
+    def check_accessibility() -> None:
+        # Only the violations are returned, because transferring the full results takes longer than the checks.
+        run = "async options => (await axe.run({resultTypes: ['violations'], ...options})).violations"
+        page.evaluate(axe_script)
+        page.emulate_media(color_scheme="light")
+        found = page.evaluate(run, {})
+        page.emulate_media(color_scheme="dark")
+        found += page.evaluate(run, {"runOnly": ["color-contrast"]})
+        assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
+
+    for path in PAGES.values():
+        page.goto(root + path + "?q=discount" * (path == "tail"))
         check_accessibility()
-        for path in hostile_data(client, [HTML]):
-            page.goto(root + path)
-            assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0
+    page.goto(root + "locks")
+    page.get_by_role("button", name="Break").first.click()
+    expect(page.locator("dialog[open]")).to_be_visible()
+    check_accessibility()
+    for path in hostile_data(client, [HTML]):
+        page.goto(root + path)
+        assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0

@@ -2,13 +2,11 @@
 
 import html
 import logging
-import os
 import re
-import subprocess
-import sys
+import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from functools import partial
+from typing import Any
 
 import httpx2
 import pytest
@@ -18,8 +16,10 @@ from starlette.testclient import TestClient
 
 import coord
 from coord.console import Console
+from coord.console.commands import connection_options
 from coord.types import Access
-from tests.e2e.console.support import HTML, PAGES, contend, hostile_data, sample_data, serve
+from tests.cli.test_main import run
+from tests.e2e.console.support import HTML, PAGES, add_dead_job, contend, hostile_data, sample_data, serve
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -32,9 +32,9 @@ def store(fresh_server) -> Iterator[coord.Client]:
 
 
 @contextmanager
-def mounted(store: coord.Client, *, write: bool = True) -> Iterator[TestClient]:
+def mounted(store: coord.Client, **options: Any) -> Iterator[TestClient]:
     """A browser that has presented the token to a console below /ops."""
-    console = Console(store.endpoints, write=write)
+    console = Console(store.endpoints, write=True, **options)
 
     @asynccontextmanager
     async def lifespan(_):
@@ -78,7 +78,7 @@ def test_foreign_requests_change_nothing(store, caplog):
             assert browser.get("keys", headers=headers).status_code == 403
         for csrf in ("", "é", "x" * 43):
             assert browser.post("actions/revoke", data=form | {"csrf": csrf}).status_code == 403
-        for path in (*PAGES.values(), "events", "?token=wrong"):
+        for path in (*PAGES.values(), "?token=wrong"):
             assert browser.get(path, headers={"Cookie": ""}).status_code == 401
         assert store.lease.time_to_live(lease).exists
         assert browser.post("actions/revoke", data=form).status_code == 200
@@ -151,6 +151,21 @@ def test_secrets_are_masked_until_requested(store):
             assert "hunter2" in loaded(browser, path + "&reveal=1"), path
 
 
+def test_every_revealed_secret_is_logged_once(store, caplog):
+    caplog.set_level(logging.INFO, "coord.console.audit")
+    with mounted(store) as browser:
+        for key in ("password", "token", "password"):
+            store.put(key, "hunter2")
+            path = f"keys?padding={'x' * 1000}&key={key}&reveal=1"
+            assert "hunter2" in browser.get(path, headers={"X-Refresh": "1"}).text
+        loaded(browser, "actions/save-field?name=/app/&field=password&value=hunter3&reveal=1")
+    assert re.findall("revealed secrets at (.*)", caplog.text) == [
+        "'keys' (key=password)",
+        "'keys' (key=token)",
+        "'actions/save-field' (name=/app/&field=password)",
+    ]
+
+
 def test_the_tree_counts_and_pages_folders_of_any_size(store):
     keys = [f"big/{n}" for n in range(450)] + [f"leaf{n:02}" for n in range(60)] + ["small/a", "small/b/c"]
     for start in range(0, len(keys), 100):
@@ -196,7 +211,7 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         root = log_in("root", "root-password")
         until(lambda: watchers() == 1, "root is watching")
         for browser in (root, log_in("root", "root-password")) * 10:
-            assert stack.enter_context(browser.stream("GET", "events")).status_code == 200
+            assert browser.get("tail", headers={"X-Refresh": "1"}).status_code == 200
         assert watchers() == 1
         assert log_in("root", "wrong").get("keys").status_code == 401
         ana = log_in("ana", "ana-password")
@@ -220,19 +235,38 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         until(lambda: watchers() == 1 and ana.get("tail").status_code == 403, "ana has lost access")
 
 
-def test_the_command_in_a_dialog_has_the_same_effect(store):
-    lease = store.lease.grant(600).id
-    store.put("leased", lease=lease)
-    with mounted(store) as browser:
-        shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/revoke?lease={lease:x}"))[0]
-    run = partial(subprocess.check_output, text=True, env=os.environ | {"COORD_ENDPOINTS": store.endpoints[0]})
-    assert "leased" in run([sys.executable, "-m", "coord", "lease", "list"])
-    run([sys.executable, "-m", *shown.split()])
-    assert store.get("leased") is None
+def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
+    def run_command_of(action: str) -> None:
+        shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/{action}"))[0]
+        assert run(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
+
+    with coord.connect(store.endpoints, namespace="-team a/") as team, mounted(store, namespace="-team a/") as browser:
+        team.put("leased", lease=(lease := team.lease.grant(600).id))
+        run_command_of(f"revoke?lease={lease:x}")
+        assert team.get("leased") is None
+        add_dead_job(team, "--key", "item", "reason")
+        run_command_of("retry?name=--key")
+        run_command_of("pause-queue?name=--key")
+        assert (team.queue("--key").depth().queued, team.queue("--key").paused) == (1, True)
+        run_command_of("drain?name=-h&instance=-i")
+        assert [drain.instance for drain in team.drains("-h").list()] == ["-i"]
+        run_command_of("save-field?name=/app/&field=--user&value=-1")
+        assert team.config("/app/").stored().texts == {"--user": "-1"}
+        run_command_of("save-field?name=/app/&field=--user")
+        assert not team.config("/app/").stored().texts
+
+
+def test_commands_contain_no_credentials():
+    tls = coord.Tls(ca="/etc/ca.pem", cert=b"PEM", key=b"PEM")
+    assert connection_options(["https://ana:p@/ss@a:1,ana:p@/ss@b", "unix:///run/a@b"], tls) == [
+        "--endpoints=https://a:1,b,unix:///run/a@b",
+        "--cacert=/etc/ca.pem",
+    ]
 
 
 def test_a_dialog_offers_no_command_that_would_store_another_value(store):
     changes = {"a&value=1": True, "password&value=1": False, "a&value=" + "x" * 300: False, "a&value=%1b": False}
+    changes["a%3Db&value=1"] = False
     with mounted(store) as browser:
         for change, offered in changes.items():
             assert ("data-copy" in loaded(browser, f"actions/save-field?name=/app/&field={change}")) == offered

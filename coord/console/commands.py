@@ -1,0 +1,60 @@
+"""The command lines that dialogs show as the equivalent of a change."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from coord.console.masking import MASK
+from coord.types import Tls
+
+_MAX_WORD: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A `coord` command without its global options.
+
+    Attributes:
+        verb: The subcommand, such as "queue retry".
+        arguments: The positional arguments.
+        options: The options, each as a single word, such as ``--unset=name``.
+    """
+
+    verb: str
+    arguments: Sequence[str]
+    options: Sequence[str] = ()
+
+    def format(self, global_options: Sequence[str]) -> str:
+        """Return the command line, or an empty string if a word cannot be shown exactly as it is."""
+        own = [*self.options, *self.arguments]
+        separator = ["--"] if any(word.startswith("-") for word in self.arguments) else []
+        words = ["coord", *global_options, *self.verb.split(), *self.options, *separator, *self.arguments]
+        if all(len(word) <= _MAX_WORD and MASK not in word for word in own) and all(map(str.isprintable, words)):
+            return shlex.join(words)
+        return ""
+
+
+def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list[str]:
+    """Return the global options that select the console's cluster. Passwords and PEM contents are left out."""
+    url = url or os.environ.get("COORD_ENDPOINTS") or os.environ.get("ETCDCTL_ENDPOINTS") or ()
+    endpoints = url if isinstance(url, str) else ",".join(url)
+    options = [f"--endpoints={_without_credentials(endpoints)}"] if endpoints else []
+    if tls is not None:
+        files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
+        options += [
+            f"--{name}={Path(path).absolute()}"
+            for name, path in files.items()
+            if path is not None and not isinstance(path, bytes)
+        ]
+        options += ["--insecure-skip-tls-verify"] * tls.insecure_skip_verify
+    return options
+
+
+def _without_credentials(endpoints: str) -> str:
+    return ",".join(re.sub(r"^(?!\s*unixs?:/)(\s*\w+://)?.*@", r"\1", each) for each in endpoints.split(","))
