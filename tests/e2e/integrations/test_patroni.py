@@ -15,8 +15,9 @@ import psycopg
 import pytest
 
 import coord
-from tests.e2e.integrations.postgres import AS_POSTGRES, find_program
+from tests.e2e.integrations.postgres import find_program
 from tests.e2e.support.actors import Actor
+from tests.support.postgres import AS_POSTGRES
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
 

@@ -1,0 +1,68 @@
+"""A temporary PostgreSQL server."""
+
+from __future__ import annotations
+
+import glob
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import psycopg
+
+from tests.support.servers import Port, ServerMissing
+from tests.support.waiting import until
+
+# Return setpriv options, because the server refuses to run as root.
+AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.getuid() == 0 else []
+
+
+def find_program(program: str) -> str:
+    """Return the path of a PostgreSQL binary. Debian does not put the server binaries on PATH."""
+    found = shutil.which(program) or max(glob.glob(f"/usr/lib/postgresql/*/bin/{program}"), default="")
+    if not found:
+        raise ServerMissing("no PostgreSQL: apt-get install postgresql")
+    return found
+
+
+def _answers(url: str) -> bool:
+    try:
+        psycopg.connect(url).close()
+    except psycopg.OperationalError:
+        return False
+    return True
+
+
+@contextmanager
+def running_postgres(*, durable: bool = False) -> Iterator[str]:
+    """Yield the address of a server: ``postgres@127.0.0.1:20123``. It syncs its log only if `durable` is set."""
+    initdb, server = find_program("initdb"), find_program("postgres")
+    start = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # it exits with this process
+    folder, port = tempfile.mkdtemp(prefix="coord-postgres-"), Port()
+    try:
+        if AS_POSTGRES:
+            shutil.chown(folder, "postgres")
+        options = [
+            "--username=postgres",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--no-sync",
+            f"--wal-segsize={16 if durable else 1}",
+        ]
+        subprocess.run([*start, initdb, *options, folder], check=True, stdout=subprocess.DEVNULL, cwd="/")
+        settings = [f"port={port.number}", "listen_addresses=127.0.0.1", "unix_socket_directories=", f"fsync={durable}"]
+        words = [*start, server, "-D", folder, *(word for each in settings for word in ("-c", each))]
+        with open(f"{folder}/log", "w") as log, subprocess.Popen(words, stderr=log, cwd="/") as process:
+            address = f"postgres@127.0.0.1:{port.number}"
+            try:
+                until(lambda: _answers(f"postgresql://{address}/postgres"), "PostgreSQL answers")
+                yield address
+            finally:
+                process.send_signal(signal.SIGINT)  # does not wait for clients
+    finally:
+        port.close()
+        shutil.rmtree(folder, ignore_errors=True)
