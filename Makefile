@@ -119,8 +119,8 @@ docs: prepare ## the documentation site, into build/site; fails on any warning
 docs-serve: prepare ## show the site at http://127.0.0.1:8000, and rebuild it on changes
 	@$(BIN)/python -m zensical serve
 
-bench: prepare-all ## benchmarks; takes minutes, wants an idle machine
-	@$(BIN)/python -m benchmarks
+bench: ## compare with etcd and other locks, and update docs/performance.md; needs an idle machine (SUITES="locks")
+	@PYTHON="$(PYTHON)" tools/prepare.sh bench && $(BIN)/python -m benchmarks $(SUITES)
 
 kubernetes: prepare-all ## an unmodified Kubernetes API server on coord and on etcd: works, speed, leader killed
 	@$(BIN)/python -m tests.e2e.kubernetes

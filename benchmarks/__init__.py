@@ -1,1 +1,1 @@
-"""Benchmarks. Results are ratios within one run; nothing asserts on timings."""
+"""Benchmarks that compare coord with etcd and with other locks. See docs/performance.md."""

@@ -1,55 +1,70 @@
-"""Compare coord with etcd 3.4 and the bare transport, and report each ratio against its target.
-
-python -m benchmarks [NAME ...] [--rounds N] [--keys N]
-"""
+"""Compare coord with etcd and with other locks, and update docs/performance.md. The machine must be idle."""
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterator
+import time
 
-from benchmarks import cluster, fanout, handover, locks, million_keys, registry, transport
-from benchmarks.report import ROUNDS, Line
-from benchmarks.rivals import bench as rivals
-from tests.support.servers import ServerMissing
+from benchmarks import page, results
+from benchmarks.measuring import Run
+from benchmarks.suites import failover, locks, memory, scale, server
 
-_COMPARED: dict[str, Callable[[int], Iterator[Line]]] = {
-    each.NAME: each.run for each in (transport, locks, rivals, handover, fanout, registry, cluster)
-}
+SUITES = {"server": server, "locks": locks, "failover": failover, "scale": scale, "memory": memory}
+
+
+def parse_arguments() -> argparse.Namespace:
+    summaries = (f"  {name:10}{(suite.__doc__ or '').splitlines()[0]}" for name, suite in SUITES.items())
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks",
+        description=__doc__,
+        epilog="\n".join(["suites:", *summaries]),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("suites", nargs="*", metavar="SUITE", help="the suites to run (default: all)")
+    parser.add_argument("--rounds", type=int, metavar="N", help="rounds of each measurement (default: 1 to 7)")
+    parser.add_argument("--quick", action="store_true", help="one round of small workloads, to check that they work")
+    parser.add_argument(
+        "--save",
+        action=argparse.BooleanOptionalAction,
+        help="update the results, the tables and the plots after each suite (default: unless --quick)",
+    )
+    parser.add_argument("--redraw", action="store_true", help="only update the tables and plots from the saved results")
+    options = parser.parse_args()
+    if unknown := [name for name in options.suites if name not in SUITES]:
+        parser.error(f"unknown suite {unknown[0]!r}; choose from {', '.join(SUITES)}")
+    if options.save is None:
+        options.save = not options.quick
+    return options
+
+
+def redraw() -> None:
+    saved = results.load()
+    page.update(saved)
+    from benchmarks import plots  # measuring works without matplotlib
+
+    plots.draw(saved)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks",
-        description="Compare coord with etcd 3.4 and the bare transport. Reports median ratios over alternating "
-        "rounds. Needs an idle machine and takes several minutes.",
-    )
-    names = [*_COMPARED, million_keys.NAME]
-    parser.add_argument("names", nargs="*", metavar="name", help=f"what to run: {', '.join(names)} (all)")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"rounds of each comparison ({ROUNDS})")
-    parser.add_argument("--keys", type=int, default=million_keys.KEYS, help=f"keys of {million_keys.NAME}")
-    options = parser.parse_args()
-    unknown = set(options.names) - set(names)
-    if unknown:
-        parser.error(f"unknown: {', '.join(sorted(unknown))}")
-    wanted = options.names or names
-    missed = left_out = 0
-    print(f"{'':<58}{'median':>7} {'(rounds)':<16}{'target':<9}")
-    for name in wanted:
-        try:
-            if name == million_keys.NAME:
-                missed += million_keys.show(options.keys)
-                continue
-            for line in _COMPARED[name](options.rounds):
-                print(line, flush=True)
-                missed += line.verdict == "missed"
-        except (ServerMissing, RuntimeError) as error:
-            print(f"skipping {name}: {error}", flush=True)
-            left_out += 1
-    verdict = f"{missed} missed" if missed else "all measured targets met"
-    print(f"{verdict}, {left_out} left out" if left_out else verdict)
-    return 0
+    options = parse_arguments()
+    if options.redraw:
+        redraw()
+        return 0
+    started = time.monotonic()
+    failures = []
+    for name in options.suites or SUITES:
+        print(f"{name} ({time.monotonic() - started:.0f} s elapsed)", flush=True)
+        run = Run(options.rounds, options.quick)
+        with run.attempt(name):
+            SUITES[name].measure(run)
+        if options.save and run.samples:
+            with run.attempt(f"saving {name}"):
+                results.save(name, run)
+                redraw()
+        failures += run.failures
+    print(f"finished in {time.monotonic() - started:.0f} s", *(f"failed: {each}" for each in failures), sep="\n")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

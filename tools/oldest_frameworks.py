@@ -4,7 +4,7 @@ import re
 import tomllib
 from pathlib import Path
 
-NOT_INTEGRATIONS = {"discovery", "examples", "jwt", "test", "testcontainers", "tls"}
+NOT_INTEGRATIONS = {"bench", "discovery", "examples", "jwt", "test", "testcontainers", "tls"}
 
 if __name__ == "__main__":
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]

@@ -5,6 +5,7 @@
 #   tools/prepare.sh all        for `make test-all`: also releases of etcd and, in CI, other programs
 #   tools/prepare.sh library    only coord itself, which is all that the demo needs
 #   tools/prepare.sh examples   and what the examples need
+#   tools/prepare.sh bench      for `make bench`: also etcd, its benchmark tool, Redis, PostgreSQL and ZooKeeper
 #
 # OLDER: older releases of etcd that tests need, separated by commas: etcd36,etcd35,etcd34.
 set -euo pipefail
@@ -162,9 +163,9 @@ install_chromium() {
     may_install && apt_install chromium fonts-dejavu-core || say "apt-get could not install chromium"
 }
 
-# Tests of the integrations migrate its databases, each on a server of their own.
+# Tests and benchmarks start their own servers, so the package's default cluster is not created.
 install_postgres() {
-    if [ "${CI:-}" != true ] || compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then return 0; fi
+    if compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then return 0; fi
     may_install || return 0
     as_root mkdir -p /etc/postgresql-common/createcluster.d
     echo 'create_main_cluster = false' | as_root tee /etc/postgresql-common/createcluster.d/coord.conf >/dev/null
@@ -184,6 +185,17 @@ install_python() {
     wait $!
 }
 
+# The benchmarks skip a server that is missing, and say so.
+install_bench() {
+    is_installed .venv/installed-bench 'coord, matplotlib' || install_packages '.[bench]' .venv/installed-bench
+    install_postgres
+    if ! command -v redis-server >/dev/null || [ ! -e /usr/share/java/zookeeper.jar ]; then
+        may_install && apt_install redis-server zookeeper || say "apt-get could not install redis-server and zookeeper"
+    fi
+    .venv/bin/python -c 'from tests.support.golang import program; program("etcd"); program("benchmark")' ||
+        say "etcd and its benchmark tool could not be built; they need Go 1.21 or newer"
+}
+
 install_all() {
     # Go and apt work in parallel with the installation of the Python packages.
     (
@@ -194,7 +206,7 @@ install_all() {
     trap wait EXIT
     install_proxies
     install_prometheus
-    install_postgres
+    if [ "${CI:-}" = true ]; then install_postgres; fi
     install_wine
     install_chromium
     install_etcd

@@ -1,7 +1,4 @@
-"""A hundred views of ten thousand instances converge after a thousand of them join, leave and change.
-
-``python -m benchmarks registry`` measures the time and memory that this takes.
-"""
+"""A hundred views of ten thousand instances converge after a thousand of them join, leave and change."""
 
 from __future__ import annotations
 

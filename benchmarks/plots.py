@@ -1,0 +1,85 @@
+"""The plots in docs/assets. They are transparent, in colors that are readable on light and dark backgrounds."""
+
+# pyright: reportMissingImports=false
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import matplotlib
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from benchmarks.measuring import number
+from benchmarks.results import Results, Series, advantage, medians
+from benchmarks.suites import locks
+from tests.support.servers import ROOT
+
+ASSETS = ROOT / "docs" / "assets"
+TEXT, BLUE, GRAY = "#747d87", "#2f81f7", "#9aa3ad"
+STYLE = {
+    "font.size": 10.5,
+    "font.sans-serif": ["DejaVu Sans", "Helvetica", "Arial"],
+    "text.color": TEXT,
+    "ytick.labelcolor": TEXT,
+    "axes.titlesize": 10.5,
+    "axes.titlelocation": "left",
+    "svg.fonttype": "none",
+    "svg.hashsalt": "coord",  # the same results must produce the same file
+}
+LOCK_PANELS = {
+    locks.CYCLE: "Lock and unlock",
+    locks.HANDOVER: f"Handover, {locks.CONTENDERS} processes",
+    locks.IN_ORDER: "Served in order",
+    locks.AFTER_KILL: "Wait after kill -9",
+}
+
+
+def draw(results: Results) -> None:
+    with matplotlib.rc_context(STYLE):
+        for name, plot in {"server": server_plot, "locks": locks_plot}.items():
+            if name in results:
+                metadata = dict.fromkeys(["Creator", "Date", "Format", "Type"])
+                plot(results[name]["figures"]).savefig(ASSETS / f"{name}.svg", transparent=True, metadata=metadata)
+
+
+def server_plot(figures: dict[str, Series]) -> Figure:
+    ratios = {label: ratio for label, series in figures.items() if (ratio := advantage(series, "coord", "etcd"))}
+    figure = Figure(figsize=(8.5, 4.6), layout="constrained")
+    axes = figure.subplots()
+    labels = [f"{ratio:.2f}" for ratio in ratios.values()]
+    bars(axes, list(ratios), list(ratios.values()), [BLUE if ratio >= 1 else GRAY for ratio in ratios.values()])
+    for row, (label, ratio) in enumerate(zip(labels, ratios.values(), strict=True)):
+        annotate(axes, label, max(ratio, 1), row)  # to the right of the line
+    axes.axvline(1, color=TEXT, linewidth=1, linestyle="--")
+    axes.set_xticks([1], ["etcd = 1"], color=TEXT)
+    axes.set_title("Speed of coord's server relative to etcd (higher is better)")
+    return figure
+
+
+def locks_plot(figures: dict[str, Series]) -> Figure:
+    names = list(next(iter(figures.values()))["rounds"])
+    colors = [BLUE if name.startswith("coord") else GRAY for name in names]
+    figure = Figure(figsize=(10, 3.6), layout="constrained")
+    panels = figure.subplots(1, len(LOCK_PANELS), sharey=True)
+    for axes, (shown, title) in zip(panels, LOCK_PANELS.items(), strict=True):
+        values = medians(figures[shown.label]) if shown.label in figures else {}
+        bars(axes, names, [values.get(name, 0) for name in names], colors)
+        for row, name in enumerate(names):
+            annotate(axes, number(values[name]) if name in values else "n/a", values.get(name, 0), row)
+        axes.margins(x=0.3)
+        axes.set_title(f"{title}\n{shown.unit}, {'higher' if shown.higher_is_better else 'lower'} is better")
+    return figure
+
+
+def bars(axes: Axes, names: Sequence[str], values: Sequence[float], colors: Sequence[str]) -> None:
+    axes.barh(names, values, height=0.62, color=colors)
+    axes.set_ylim(len(names) - 0.5, -0.5)
+    axes.margins(x=0.1)
+    axes.set_xticks([])
+    axes.tick_params(length=0, pad=6)
+    axes.spines[:].set_visible(False)
+
+
+def annotate(axes: Axes, text: str, x: float, row: int) -> None:
+    axes.annotate(text, (x, row), xytext=(4, 0), textcoords="offset points", verticalalignment="center")

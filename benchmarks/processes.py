@@ -1,0 +1,44 @@
+"""Child processes that exchange messages with the benchmark."""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections.abc import Callable
+from typing import Any, Self
+
+from benchmarks import rivals
+
+TIMEOUT = 30.0
+
+# Children are forked from a process that has imported the libraries but has no threads or connections.
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload([__name__, *rivals.MODULES])
+
+
+class Child:
+    """Runs ``function(pipe, *arguments)`` in a process, which is killed when the `with` block exits."""
+
+    def __init__(self, function: Callable[..., None], *arguments: object) -> None:
+        self._pipe, other_end = _CONTEXT.Pipe()
+        self._process = _CONTEXT.Process(target=function, args=(other_end, *arguments), daemon=True)
+        with other_end:
+            self._process.start()
+
+    def send(self, message: object) -> None:
+        self._pipe.send(message)
+
+    def receive(self) -> Any:
+        if not self._pipe.poll(TIMEOUT):
+            raise TimeoutError("a child process did not respond")
+        return self._pipe.recv()
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        self._process.join()
+        self._pipe.close()

@@ -1,0 +1,70 @@
+"""A gRPC stream that sends and receives messages in batches.
+
+grpcio spends more CPU time on a message than the servers do, so it would measure the client instead of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, closing
+
+import h2.connection
+import h2.events
+
+STREAM_ID = 1
+PREFIX_SIZE = 5  # a compression flag and a length
+
+
+class Stream:
+    """The only stream of an HTTP/2 connection. Its methods raise `ConnectionError` when either has ended."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: str, path: str) -> None:
+        self._reader, self._writer = reader, writer
+        self._outgoing, self._incoming = bytearray(), bytearray()
+        self._http = h2.connection.H2Connection()
+        self._http.initiate_connection()
+        request = {":method": "POST", ":scheme": "http", ":authority": target, ":path": path}
+        self._http.send_headers(STREAM_ID, [*request.items(), ("content-type", "application/grpc"), ("te", "trailers")])
+
+    def send(self, messages: Iterable[bytes]) -> None:
+        self._outgoing += b"".join(len(message).to_bytes(PREFIX_SIZE) + message for message in messages)
+        self._flush()
+
+    async def receive(self, count: int) -> list[bytes]:
+        messages: list[bytes] = []
+        while len(messages) < count:
+            end = PREFIX_SIZE + int.from_bytes(self._incoming[1:PREFIX_SIZE])
+            if len(self._incoming) < end:
+                await self._read()
+            else:
+                messages.append(bytes(self._incoming[PREFIX_SIZE:end]))
+                del self._incoming[:end]
+        return messages
+
+    async def _read(self) -> None:
+        data = await self._reader.read(1 << 16)
+        if not data:
+            raise ConnectionError("the server closed the connection")
+        for event in self._http.receive_data(data):
+            if isinstance(event, h2.events.DataReceived):
+                self._incoming += event.data
+                self._http.acknowledge_received_data(event.flow_controlled_length, STREAM_ID)
+            elif isinstance(event, h2.events.StreamEnded | h2.events.StreamReset | h2.events.ConnectionTerminated):
+                raise ConnectionError("the server ended the stream")
+        self._flush()
+
+    def _flush(self) -> None:
+        http = self._http
+        while size := min(len(self._outgoing), http.local_flow_control_window(STREAM_ID), http.max_outbound_frame_size):
+            http.send_data(STREAM_ID, bytes(self._outgoing[:size]))
+            del self._outgoing[:size]
+        self._writer.write(http.data_to_send())
+
+
+@asynccontextmanager
+async def open_stream(target: str, path: str) -> AsyncIterator[Stream]:
+    host, _, port = target.partition(":")
+    reader, writer = await asyncio.open_connection(host, port)
+    with closing(writer):
+        yield Stream(reader, writer, target, path)
