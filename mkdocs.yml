@@ -91,17 +91,12 @@ nav:
   - Guides:
       - Locks:
           - guides/lock.md
-          - guides/locks.md
-          - guides/rlock.md
-          - guides/rwlock.md
-          - guides/semaphore.md
-          - guides/synchronized.md
+          - guides/lock-types.md
           - guides/lock-graph.md
       - Leaders and jobs:
           - guides/election.md
-          - guides/once.md
-          - guides/unique.md
           - guides/every.md
+          - guides/once.md
           - guides/partitioner.md
           - guides/progress.md
       - Services:
@@ -109,17 +104,20 @@ nav:
           - guides/membership.md
       - Configuration and data:
           - guides/config.md
-          - guides/cache.md
-          - guides/stm.md
-          - guides/counter.md
-          - guides/sequence.md
-          - guides/rate-limit.md
-      - Queues and barriers:
+          - guides/keys.md
+          - guides/watches.md
+          - guides/leases.md
+          - guides/counters.md
+      - Messaging and synchronization:
           - guides/queue.md
           - guides/topic.md
           - guides/barriers.md
-      - guides/client.md
-      - guides/testing.md
+      - Using the client:
+          - guides/client.md
+          - guides/timeouts.md
+          - guides/processes.md
+          - guides/monitoring.md
+          - guides/testing.md
       - Integrations:
           - integrations/fastapi.md
           - integrations/django.md

@@ -5,7 +5,7 @@ messages by hand, and test the wire protocol against a single server.
 
 **Writes without a response.** A client that writes while its member is killed gets `OutcomeUnknown`, as documented.
 Recipes resolve the outcome of their own writes. A test's plain write (or one under a lock, or a transaction hidden by
-other writes; see docs/guides/stm.md) aborts the test, which is then rerun with new keys. No other failure is rerun.
+other writes; see docs/guides/keys.md) aborts the test, which is then rerun with new keys. No other failure is rerun.
 """
 
 from __future__ import annotations
