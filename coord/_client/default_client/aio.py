@@ -18,6 +18,7 @@ from coord._client.default_client.settings import (
     newest_choice,
 )
 from coord._client.network_backend import AsyncBackend
+from coord._core.shutdown import ExitStage, at_exit
 from coord.recipes._methods import AsyncRecipes
 
 connect = AsyncClient
@@ -69,6 +70,10 @@ def discard_ended_loops() -> None:
         if loop is not None and loop.is_closed():
             for left in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
                 left._core.closed = True  # suppresses the unclosed-client warning
+
+
+# Applications are not expected to close a default client, so it must not be reported as unclosed at exit.
+at_exit(ExitStage.CLOSE_CLIENTS, discard_ended_loops)
 
 
 def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
