@@ -68,7 +68,7 @@ def stm(
 
     Args:
         fn: The function.
-        isolation: The isolation level; see docs/guides/stm.md.
+        isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
         timeout: The total time for all runs. The default is the client's timeout.
