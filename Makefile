@@ -12,7 +12,7 @@ export RECIPES ?=
 MINUTES ?= 20
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons windows macos portability etcd-tests docs docs-serve bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons windows macos portability etcd-tests docs docs-serve dist constraints bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -119,6 +119,13 @@ docs: prepare ## the documentation site, into build/site; fails on any warning
 docs-serve: prepare ## show the site at http://127.0.0.1:8000, and rebuild it on changes
 	@$(BIN)/python -m zensical serve
 
+dist: prepare ## the sdist, and the wheel built from it, into dist/
+	@rm -rf dist && $(BIN)/uv build --quiet --python $(BIN)/python && $(BIN)/twine check --strict dist/*
+
+constraints: ## update constraints.txt after a change to pyproject.toml (UPGRADE=1: to the newest versions)
+	@$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate $(if $(UPGRADE),--upgrade) \
+		--custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
+
 bench: ## compare with etcd and other locks, and update docs/performance.md; needs an idle machine (SUITES="locks")
 	@PYTHON="$(PYTHON)" tools/prepare.sh bench && $(BIN)/python -m benchmarks $(SUITES)
 
@@ -138,5 +145,5 @@ protos: ## regenerate the protobuf messages
 	@tools/generate_protos.sh
 
 clean: ## remove environments, caches and builds
-	@rm -rf .venv .venv-* .etcd build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	@rm -rf .venv .venv-* .etcd build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

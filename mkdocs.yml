@@ -137,10 +137,13 @@ nav:
           - integrations/jupyter.md
 
       - Operations:
+          - operations/production.md
           - operations/local-server.md
           - operations/server.md
           - operations/cluster.md
           - operations/certificates.md
+          - operations/authentication.md
+          - operations/backups.md
           - operations/deployment.md
           - operations/console.md
           - operations/doctor.md
@@ -181,12 +184,19 @@ nav:
           - reference/api/testing.md
           - reference/api/integrations.md
       - reference/errors.md
+      - reference/troubleshooting.md
       - reference/cli.md
+      - reference/commands.md
       - reference/server-flags.md
+      - reference/server-behavior.md
       - reference/stored-keys.md
       - reference/compatibility.md
       - reference/systems.md
+      - reference/security.md
       - reference/dependencies.md
+      - reference/versioning.md
+      - Changelog: reference/changelog.md
+      - contributing/index.md
 
   - Why coord:
       - why.md

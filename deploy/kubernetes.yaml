@@ -83,7 +83,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: coord}
       containers:
         - name: coord
-          image: coord:0.1.0
+          image: coord:1.0.0rc1
           env:
             - name: ETCD_NAME
               valueFrom:

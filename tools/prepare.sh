@@ -1,5 +1,5 @@
 #!/bin/bash
-# Creates .venv with coord and what its tests need. A second run takes only a moment.
+# Creates .venv with coord and what its tests need, in the versions of constraints.txt. A second run takes only a moment.
 #
 #   tools/prepare.sh            for `make test`: Python packages only, so it needs neither Go nor root
 #   tools/prepare.sh all        for `make test-all`: also releases of etcd and, in CI, other programs
@@ -64,7 +64,9 @@ make_environment() {
     fi
 }
 
-is_installed() { cmp -s "$1" pyproject.toml && .venv/bin/python -c "import $2" 2>/dev/null; }
+requirements() { cat pyproject.toml constraints.txt; }
+
+is_installed() { cmp -s "$1" <(requirements) && .venv/bin/python -c "import $2" 2>/dev/null; }
 
 install_library() {
     if is_installed .venv/installed coord || is_installed .venv/installed-library coord; then return; fi
@@ -81,12 +83,12 @@ install_everything() {
     install_packages '.[test]' .venv/installed
 }
 
-pip_install() { .venv/bin/python -m pip install --quiet --disable-pip-version-check "$@"; }
+pip_install() { .venv/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt "$@"; }
 
 # uv is five times as fast, but does not read pip's configuration: whoever has configured an index keeps pip.
 install_with_uv() {
     if .venv/bin/python -m pip config list | grep 'index[-_]url' >/dev/null; then return 1; fi
-    pip_install uv && .venv/bin/uv pip install --quiet --python .venv --editable "$1"
+    pip_install uv && .venv/bin/uv pip install --quiet --python .venv --constraint constraints.txt --editable "$1"
 }
 
 install_packages() {
@@ -96,7 +98,7 @@ install_packages() {
         say "pip could not install the packages: is a package index reachable?"
         return 1
     }
-    cp pyproject.toml "$stamp"
+    requirements >"$stamp"
 }
 
 # Not through a pipe: grep -q leaves as soon as it has seen enough, and a writer that then fails makes the pipe fail.

@@ -67,7 +67,11 @@ check_core() {
 
 # --- make test-all
 
-check_docs() { "$bin/python" -m zensical build --strict --clean; }
+# Zensical prints Griffe's warnings about docstrings, but does not count them.
+check_docs() {
+    "$bin/python" -m zensical build --strict --clean 2>&1 | tee "$logs/zensical" &&
+        ! grep -qE '^(griffe|mkdocstrings)' "$logs/zensical" && pytest tests/e2e/docs
+}
 
 # What `make test` leaves out because it needs a program of etcd.
 check_etcd() { pytest -n "$waiting" tests/conformance tests/e2e/server/test_certificate_chains.py -m real_etcd; }

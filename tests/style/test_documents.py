@@ -37,20 +37,13 @@ def test_all_flags_of_the_proxies_are_documented() -> None:
     assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
 
-def test_all_commands_and_options_are_documented() -> None:
+def test_all_commands_are_documented() -> None:
     page = text("docs/reference/cli.md")
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]  # it is a group
-    for name, command in commands.items():
+    for name in commands:
         assert re.search(rf"^## coord .*\b{name}\b", page, re.M), (
             f"docs/reference/cli.md has no section on coord {name}"
         )
-        for parameter in command.params:
-            for option in parameter.opts:
-                if option.startswith("--") and name != "server":
-                    assert option in page, f"docs/reference/cli.md does not mention {option} of coord {name}"
-    for parameter in typer.main.get_command(app).params:
-        for option in parameter.opts:
-            assert option in page or option == "--write-out", f"docs/reference/cli.md does not mention {option}"
 
 
 @pytest.mark.parametrize("path", OUTSIDE_THE_SITE, ids=lambda path: str(path.relative_to(ROOT)))

@@ -30,7 +30,7 @@ page from the tables that the project's tests check with both servers.
 gRPC's health service is the same, too. Messages and codes of errors are those of etcd.
 
 RangeStream and Snapshot differ because a connection runs only so many at a time. A connection has
-[more limits](../operations/server.md#connections) that etcd does not have. Defragment is refused while the member
+[more limits](server-behavior.md#connections) that etcd does not have. Defragment is refused while the member
 sends a snapshot. The other differences are [below](#all-differences).
 
 ## HTTP
@@ -52,7 +52,7 @@ Different:
 
 Names with the prefix `experimental-` are accepted, too. The hidden flags of etcd 0.4, which etcd ignores, are not.
 
-[Server](../operations/server.md#settings) says what the flags mean.
+[Server flags](server-flags.md) says what the flags mean.
 
 ## All differences
 

@@ -6,13 +6,12 @@ versions that are too low.
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.installations.uv import uv
 from tests.support.documents import ROOT, check_programs
 
 PAGES = {
@@ -30,22 +29,6 @@ PAGES = {
     "docs/integrations/pydantic-settings.md": ["--extra=settings"],
     "docs/integrations/sqlalchemy.md": ["--extra=sqlalchemy"],
 }
-
-
-def uv(*arguments: str | Path) -> None:
-    done = subprocess.run([sys.executable, "-m", "uv", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    source = tmp_path_factory.mktemp("source")  # setuptools writes next to the sources
-    for name in ("coord", "recipes", "integrations"):
-        shutil.copytree(ROOT / name, source / name, symlinks=True)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    uv("build", "--wheel", "--python", sys.executable, source)
-    return next(source.glob("dist/*.whl"))
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -1,0 +1,124 @@
+"""The built site has an entry for every public name, no broken links, and no resources from other hosts."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import unquote, urldefrag, urljoin
+
+import pytest
+import typer.main
+
+from coord.cli.main import app
+from coord.server.config.flag_table import FLAGS
+from tests.style.sources import ROOT, report
+
+SITE = ROOT / "build/site"
+FACADES = ["coord", "coord.aio", "coord.types", "coord.events", "coord.ops"]
+MODULES = [
+    "coord.errors",
+    *(f"coord.testing.{path.stem}" for path in (ROOT / "coord/testing").glob("[a-z]*.py")),
+    *(f"coord.integrations.{path.stem}" for path in (ROOT / "integrations").glob("[a-z]*")),
+]
+
+pytestmark = pytest.mark.skipif(not SITE.exists(), reason="`make docs` builds the site and runs these tests")
+
+
+@functools.cache
+def pages() -> dict[str, str]:
+    """Map the URL of each page to its HTML."""
+    paths = SITE.rglob("index.html")
+    return {f"/{path.relative_to(SITE)}".removesuffix("index.html"): path.read_text("utf-8") for path in paths}
+
+
+@functools.cache
+def anchors(url: str) -> set[str]:
+    return set(re.findall(r' id="([^"]+)"', pages()[url]))
+
+
+@functools.cache
+def entries() -> dict[str, str]:
+    """Map the path of each documented object to its HTML, without that of its members."""
+    parts = (part for page in pages().values() for part in page.split('<div class="doc doc-object')[1:])
+    return {match[1]: part for part in parts if (match := re.search(r'<h\d id="([^"]+)"', part))}
+
+
+def public_names() -> Iterator[tuple[str, object]]:
+    for name in FACADES:
+        module = importlib.import_module(name)
+        yield from ((f"{name}.{each}", getattr(module, each)) for each in module.__all__)
+    for name in MODULES:
+        for each, value in vars(importlib.import_module(name)).items():
+            if not each.startswith("_") and getattr(value, "__module__", None) == name and callable(value):
+                yield f"{name}.{each}", value
+
+
+def public_members(kind: type) -> Iterator[tuple[str, object]]:
+    """Yield the methods and properties that coord defines, including inherited ones."""
+    for base in kind.__mro__:
+        for name, value in vars(base).items() if base.__module__.startswith("coord") else ():
+            if not name.startswith("_") and (inspect.isroutine(value) or isinstance(value, property)):
+                yield name, value
+
+
+def test_every_public_name_has_an_anchor() -> None:
+    found = set().union(*map(anchors, pages()))
+    report([path for path, value in public_names() if path not in found and not inspect.ismodule(value)])
+
+
+def test_every_function_class_and_method_has_an_entry_with_its_signature() -> None:
+    paths = defaultdict(list)
+    for path, value in public_names():
+        if inspect.isfunction(value) or inspect.isclass(value):
+            paths[value].append(path)
+    expected: dict[str, object] = {}
+    for value, aliases in paths.items():
+        path = next((alias for alias in aliases if alias in entries()), aliases[0])
+        expected[path] = value
+        if inspect.isclass(value):
+            expected |= {f"{path}.{name}": member for name, member in public_members(value)}
+    assert {"coord.Lock.acquire", "coord.aio.Client.lock", "coord.integrations.fastapi.Coord"} <= expected.keys()
+    report([f"{path} has no entry" for path in expected if path not in entries()])
+    functions = [path for path, value in expected.items() if inspect.isfunction(value)]
+    report([f"{path} has no signature" for path in functions if "doc-signature" not in entries()[path]])
+
+
+def test_all_options_of_all_commands_are_listed() -> None:
+    def options(command: Any) -> Iterator[str]:
+        yield from (option for each in command.params for option in each.opts if option.startswith("-"))
+        for subcommand in getattr(command, "commands", {}).values():
+            yield from options(subcommand)
+
+    page = pages()["/reference/commands/"]
+    report([option for option in options(typer.main.get_command(app)) if f"<code>{option}</code>" not in page])
+
+
+def test_all_server_flags_are_listed() -> None:
+    page = pages()["/reference/server-flags/"]
+    report([name for name, flag in FLAGS.items() if flag.text and f"<code>--{name}</code>" not in page])
+
+
+def test_links_work() -> None:
+    """Zensical checks only the links in the Markdown files, not those in docstrings and generated text."""
+    broken = []
+    for url, page in pages().items():
+        for link in set(re.findall(r'<a [^>]*href="([^":]+)"', page)):
+            target, anchor = urldefrag(urljoin(url, link))
+            if target in pages():
+                works = not anchor or unquote(anchor) in anchors(target)
+            else:
+                works = (SITE / target.lstrip("/")).is_file()
+            if not works:
+                broken.append(f"{url} links to {link}")
+    report(broken)
+
+
+def test_nothing_is_loaded_from_other_hosts() -> None:
+    """The theme loads Mermaid from a CDN as soon as a page has an element of that class."""
+    external = re.compile(r'<(?:script|link|img|iframe) [^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
+    report([f"{url}: {found}" for url, page in pages().items() for found in external.findall(page)])

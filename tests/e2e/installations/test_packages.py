@@ -1,0 +1,28 @@
+"""The sdist and the wheel are complete, and have valid metadata."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import coord
+from tests.support.documents import ROOT
+
+
+def test_twine_accepts_both_packages(wheel: Path) -> None:
+    sdist = wheel.with_name(f"coord-{coord.__version__}.tar.gz")
+    subprocess.run([sys.executable, "-m", "twine", "check", "--strict", sdist, wheel], check=True)
+
+
+def test_the_wheel_contains_every_file_of_the_package(wheel: Path) -> None:
+    """This includes the templates, static files, stubs and py.typed, which pyproject.toml has to list."""
+    expected = {
+        prefix + path.relative_to(ROOT).as_posix()
+        for folder, prefix in (("coord", ""), ("recipes", "coord/"), ("integrations", "coord/"))
+        for path in (ROOT / folder).rglob("*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected

@@ -1,0 +1,10 @@
+"""Runs the development environment's uv."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+
+def uv(*arguments: str | Path) -> None:
+    done = subprocess.run([sys.executable, "-m", "uv", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
