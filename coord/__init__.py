@@ -1,14 +1,14 @@
 """Service discovery and coordination on etcd, with a bundled etcd-compatible server.
 
-::
+```python
+import coord
 
-    import coord
+with coord.lock("/my-lock"):          # one process at a time, on all machines
+    ...
 
-    with coord.lock("/my-lock"):          # one process at a time, on all machines
-        ...
-
-    with coord.connect("http://127.0.0.1:2379") as client:
-        client.put("greeting", "hello")
+with coord.connect("http://127.0.0.1:2379") as client:
+    client.put("greeting", "hello")
+```
 
 If no endpoint is configured, a local server is used; see `coord.Client`. `coord.aio` has the same names for asyncio.
 The most common types and exceptions are here; `coord.types` and `coord.errors` have all of them.

@@ -1,52 +1,52 @@
 """All exceptions raised by coord. Standard library base classes are shown in parentheses.
 
-::
-
-    CoordError
-    ├── RequestError
-    │   ├── Unavailable
-    │   ├── CallTimeout (TimeoutError)
-    │   ├── OutcomeUnknown
-    │   └── RequestRefused
-    │       ├── Compacted
-    │       ├── LeaseNotFound
-    │       ├── SpaceExceeded
-    │       ├── RequestTooLarge
-    │       ├── PermissionDenied
-    │       ├── AuthenticationFailed
-    │       │   └── CertificateError
-    │       └── Unsupported
-    ├── UsageError (ValueError)
-    ├── ClosedError
-    ├── ForkedError
-    ├── NotConfigured
-    ├── LocalServerError
-    ├── HistoryLost
-    ├── LeaseLost
-    │   ├── LockLost
-    │   ├── LeadershipLost
-    │   ├── ShardLost
-    │   └── JobLost
-    ├── WaitTimeout (TimeoutError)
-    │   ├── QueueEmpty (Empty, QueueEmpty)
-    │   ├── QueueFull (Full, QueueFull)
-    │   ├── LockTimeout
-    │   └── BarrierTimeout (BarrierBroken)
-    ├── BarrierBroken (BrokenBarrierError, BrokenBarrierError)
-    ├── TxnConflict
-    ├── CacheFull
-    ├── NotOwner (RuntimeError, ValueError)
-    ├── NoCandidate
-    ├── OutOfBounds (ValueError)
-    ├── AlreadyRunning
-    ├── AlreadyDone
-    ├── OnceFailed
-    ├── ConfigInvalid (ValueError)
-    ├── ConfigConflict
-    ├── RevisionNotFound (LookupError)
-    ├── MessagesMissed
-    ├── NoInstances
-    └── CheckFailed
+```text
+CoordError
+├── RequestError
+│   ├── Unavailable
+│   ├── CallTimeout (TimeoutError)
+│   ├── OutcomeUnknown
+│   └── RequestRefused
+│       ├── Compacted
+│       ├── LeaseNotFound
+│       ├── SpaceExceeded
+│       ├── RequestTooLarge
+│       ├── PermissionDenied
+│       ├── AuthenticationFailed
+│       │   └── CertificateError
+│       └── Unsupported
+├── UsageError (ValueError)
+├── ClosedError
+├── ForkedError
+├── NotConfigured
+├── LocalServerError
+├── HistoryLost
+├── LeaseLost
+│   ├── LockLost
+│   ├── LeadershipLost
+│   ├── ShardLost
+│   └── JobLost
+├── WaitTimeout (TimeoutError)
+│   ├── QueueEmpty (Empty, QueueEmpty)
+│   ├── QueueFull (Full, QueueFull)
+│   ├── LockTimeout
+│   └── BarrierTimeout (BarrierBroken)
+├── BarrierBroken (BrokenBarrierError, BrokenBarrierError)
+├── TxnConflict
+├── CacheFull
+├── NotOwner (RuntimeError, ValueError)
+├── NoCandidate
+├── OutOfBounds (ValueError)
+├── AlreadyRunning
+├── AlreadyDone
+├── OnceFailed
+├── ConfigInvalid (ValueError)
+├── ConfigConflict
+├── RevisionNotFound (LookupError)
+├── MessagesMissed
+├── NoInstances
+└── CheckFailed
+```
 
 Every exception has two class attributes: ``retryable`` is True if the same call may succeed when retried, and
 ``outcome_known`` is False if a write may or may not have been applied.
@@ -95,6 +95,8 @@ def _rebuild(kind: type[CoordError], message: str, facts: dict[str, Any]) -> Coo
 class RequestError(CoordError):
     """A request to the server failed.
 
+    Catch it to handle all failed requests. Check `outcome_known` before you repeat a write.
+
     Attributes:
         code: gRPC status code, 0 if there is none.
         text: Message of the gRPC status.
@@ -117,6 +119,8 @@ class RequestError(CoordError):
 class UsageError(CoordError, ValueError):
     """An argument is invalid, or the call is not allowed here. Nothing was sent.
 
+    Fix the calling code; the message says what is wrong. Retrying does not help.
+
     Attributes:
         name: Name of the lock, barrier or partitioner that other processes use with a different size.
         stored: The size that the other processes use.
@@ -131,7 +135,11 @@ class UsageError(CoordError, ValueError):
 
 
 class ClosedError(CoordError):
-    """The client, or an object created from it, is closed."""
+    """The client, or an object created from it, is closed.
+
+    Use the object inside its `with` block, or create a new client. In background threads, this error is a signal to
+    stop.
+    """
 
 
 class ForkedError(CoordError):
@@ -143,23 +151,34 @@ class NotConfigured(CoordError):
 
 
 class LocalServerError(CoordError):
-    """The local server could not be started or reached. See the message for the reason."""
+    """The local server could not be started or reached. See the message for the reason.
+
+    Its log is ``server.log`` in the directory that ``coord local status`` shows.
+    """
 
 
 class Unavailable(RequestError):
-    """No server was reachable, or the cluster has no leader. The request was not applied and can be retried."""
+    """No server was reachable, or the cluster has no leader. The request was not applied and can be retried.
+
+    Retry after a delay. If it persists, check the endpoints and run ``coord status --cluster``.
+    """
 
     retryable = True
 
 
 class CallTimeout(RequestError, TimeoutError):
-    """The server did not respond before the timeout. The call had no effect and can be retried."""
+    """The server did not respond before the timeout. The call had no effect and can be retried.
+
+    If it happens often, raise the `timeout`, or check the load on the servers with ``coord doctor``.
+    """
 
     retryable = True
 
 
 class OutcomeUnknown(RequestError):
     """A write was sent but no response arrived, so it may or may not have been applied. Read before retrying.
+
+    Repeat the write without reading only if applying it twice is harmless.
 
     Attributes:
         name: Name of the election whose leadership was to be transferred.
@@ -172,6 +191,8 @@ class OutcomeUnknown(RequestError):
 
 class HistoryLost(CoordError):
     """The cluster was replaced or restored from a backup. Earlier revisions and locks are invalid.
+
+    Discard cached data, then acquire locks and open watches again. The client itself remains usable.
 
     Attributes:
         cluster_id: ID of the cluster that responded.
@@ -191,7 +212,10 @@ class HistoryLost(CoordError):
 
 
 class RequestRefused(RequestError):
-    """The server rejected the request."""
+    """The server rejected the request.
+
+    `text` gives the reason. Change the request, because the server would reject it again.
+    """
 
 
 class Compacted(RequestRefused):
@@ -223,23 +247,39 @@ class RequestTooLarge(RequestRefused):
 
 
 class PermissionDenied(RequestRefused):
-    """The user's roles do not permit this request."""
+    """The user's roles do not permit this request.
+
+    Grant a role access to the keys, or use a namespace that the user may access.
+    """
 
 
 class AuthenticationFailed(RequestRefused):
-    """The server did not accept the user name, password, token or certificate."""
+    """The server did not accept the user name, password, token or certificate.
+
+    Check the credentials passed to `connect`, and the ``ETCDCTL_USER`` and ``ETCDCTL_PASSWORD`` variables.
+    """
 
 
 class CertificateError(AuthenticationFailed):
-    """The TLS handshake failed because the client or the server rejected a certificate."""
+    """The TLS handshake failed because the client or the server rejected a certificate.
+
+    The message says which side rejected it. Check the files in `coord.Tls`, their expiry dates, and that the server's
+    certificate lists the endpoint's host.
+    """
 
 
 class Unsupported(RequestRefused):
-    """The server does not implement this method. It may be an older version."""
+    """The server does not implement this method. It may be an older version.
+
+    Upgrade the server, or avoid the feature.
+    """
 
 
 class LeaseLost(CoordError):
     """A lease expired, was revoked, or could not be renewed in time. Its keys have been or will be deleted.
+
+    Stop the work that depended on the lease, and acquire the resource again. If short pauses or outages cause this
+    error, raise the `ttl`.
 
     Attributes:
         cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn".
@@ -257,7 +297,11 @@ class LeaseLost(CoordError):
 
 
 class LockLost(LeaseLost):
-    """The lock was lost while it was held. Work done since then may have overlapped with the next holder."""
+    """The lock was lost while it was held. Work done since then may have overlapped with the next holder.
+
+    Roll back or verify that work, and acquire the lock again. Writes made through the guard are safe, because the
+    server rejects them after the loss. Protect other systems with the fencing token.
+    """
 
 
 class LeadershipLost(LeaseLost):
@@ -270,6 +314,8 @@ class ShardLost(LeaseLost):
 
 class JobLost(LeaseLost):
     """A job was requeued while it was being processed. Another consumer may already have it.
+
+    Stop working on it. Make jobs idempotent, and raise the visibility timeout if they need more time.
 
     Attributes:
         cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired.
@@ -286,6 +332,8 @@ class WaitTimeout(CoordError, TimeoutError):
 
     An unreachable server raises `Unavailable` or `CallTimeout` instead.
 
+    Wait again, or pass a longer `timeout`.
+
     Attributes:
         name: Name of the recipe being waited on.
         revision: Revision that a cache did not reach in time.
@@ -300,15 +348,23 @@ class WaitTimeout(CoordError, TimeoutError):
 
 
 class QueueEmpty(WaitTimeout, queue.Empty, asyncio.QueueEmpty):
-    """No job became available before the timeout."""
+    """No job became available before the timeout.
+
+    Call again, or omit the `timeout` to wait for the next job.
+    """
 
 
 class QueueFull(WaitTimeout, queue.Full, asyncio.QueueFull):
-    """The queue had no free space before the timeout. The job was not enqueued."""
+    """The queue had no free space before the timeout. The job was not enqueued.
+
+    Slow down the producers, add consumers, or raise the queue's size limit.
+    """
 
 
 class LockTimeout(WaitTimeout):
     """The lock was not acquired before the timeout. The caller has left the wait queue.
+
+    Retry later, or report that the resource is busy. ``coord locks`` shows the holder and any deadlock.
 
     Attributes:
         name: Name of the lock, election or job.
@@ -340,11 +396,16 @@ class BarrierBroken(CoordError, threading.BrokenBarrierError, asyncio.BrokenBarr
 
 
 class BarrierTimeout(WaitTimeout, BarrierBroken):
-    """The other parties did not arrive before the timeout. As with `threading.Barrier`, this breaks the barrier."""
+    """The other parties did not arrive before the timeout. As with `threading.Barrier`, this breaks the barrier.
+
+    Find out which party is missing, then reset the barrier.
+    """
 
 
 class TxnConflict(CoordError):
     """Every attempt of a transaction conflicted with a concurrent write. Nothing was written.
+
+    Retry later, make the transaction read fewer keys, or serialize the writers with a lock.
 
     Attributes:
         attempts: Number of attempts.
@@ -375,6 +436,8 @@ class NotOwner(CoordError, RuntimeError, ValueError):
     It also inherits from the errors that `threading` raises in this case: `RuntimeError` for a lock and `ValueError`
     for a bounded semaphore.
 
+    Check for a second release, or use a `with` block, which releases exactly once.
+
     Attributes:
         name: Name of the lock, election or job.
     """
@@ -385,6 +448,8 @@ class NotOwner(CoordError, RuntimeError, ValueError):
 class NoCandidate(CoordError):
     """Leadership cannot be transferred because the requested candidate does not exist. The leader is unchanged.
 
+    List the candidates again and choose one of them.
+
     Attributes:
         name: Name of the election.
     """
@@ -394,6 +459,8 @@ class NoCandidate(CoordError):
 
 class OutOfBounds(CoordError, ValueError):
     """The operation would move a counter out of bounds. The counter was not changed.
+
+    Reject the request that caused it, or retry after the counter has changed.
 
     Attributes:
         name: Name of the counter.
@@ -411,6 +478,8 @@ class OutOfBounds(CoordError, ValueError):
 class AlreadyRunning(CoordError):
     """The block was not entered, because another caller is running the same job.
 
+    This is expected when several processes start the same job. Skip the work, or try again later.
+
     Attributes:
         name: Name of the job.
     """
@@ -423,6 +492,8 @@ class AlreadyRunning(CoordError):
 class AlreadyDone(CoordError):
     """The block was not entered, because the job has already been completed.
 
+    This is expected in all processes but the first. Skip the work, and use `result` if you need it.
+
     Attributes:
         name: Name of the job.
         result: The result that `once` recorded.
@@ -434,6 +505,8 @@ class AlreadyDone(CoordError):
 
 class OnceFailed(CoordError):
     """A run-once job failed on every allowed attempt.
+
+    Fix the cause, which is in `error`, then reset the job so that it can run again.
 
     Attributes:
         name: Name of the job.
@@ -448,6 +521,8 @@ class OnceFailed(CoordError):
 
 class ConfigInvalid(CoordError, ValueError):
     """A configuration does not match its model. It was neither applied nor written.
+
+    Correct the fields that the message names, or restore an earlier revision with ``coord config rollback``.
 
     Attributes:
         revision: Revision at which it was read, 0 if it is not stored.
@@ -474,6 +549,8 @@ class ConfigConflict(CoordError):
 class RevisionNotFound(CoordError, LookupError):
     """The configuration's history does not contain this revision.
 
+    Use one of the revisions in `known`, which ``coord config history`` also lists.
+
     Attributes:
         revision: The requested revision.
         known: The revisions in the history, oldest first.
@@ -485,6 +562,8 @@ class RevisionNotFound(CoordError, LookupError):
 
 class MessagesMissed(CoordError):
     """Messages were deleted from a topic before the subscription read them. It resumes at the next message.
+
+    Reload any state that you derive from the messages, and continue reading.
 
     Attributes:
         topic: Name of the topic.
@@ -502,6 +581,8 @@ class MessagesMissed(CoordError):
 class NoInstances(CoordError):
     """No instance of the service is available.
 
+    Retry later. ``coord services`` shows whether the instances are missing, unhealthy or drained.
+
     Attributes:
         service: Name of the service.
     """
@@ -512,8 +593,14 @@ class NoInstances(CoordError):
 
 
 class CheckFailed(CoordError):
-    """A health check returned False or did not finish in time. This error is reported, not raised."""
+    """A health check returned False or did not finish in time. This error is reported, not raised.
+
+    Check the dependency that the health check tests, or raise the check's timeout.
+    """
 
 
 class LocalServerNotice(UserWarning):
-    """Issued once per process when the local server is used because no endpoint is configured."""
+    """Issued once per process when the local server is used because no endpoint is configured.
+
+    In production, set ``COORD_ENDPOINTS``. Set ``COORD_LOCAL=0`` to make a missing endpoint an error.
+    """

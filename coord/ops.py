@@ -1,8 +1,8 @@
 """Operations and conditions for transactions.
 
-Example::
-
-    client.txn().when(value("stock") == "5").then(put("stock", "4")).otherwise(get("stock")).commit()
+```python
+client.txn().when(value("stock") == "5").then(put("stock", "4")).otherwise(get("stock")).commit()
+```
 
 The functions accept str or bytes, validate their arguments and return immutable values.
 """

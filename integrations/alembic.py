@@ -1,8 +1,8 @@
 """Alembic: migrate the database once when many replicas start at the same time.
 
-::
-
-    upgrade_once("alembic.ini")
+```python
+upgrade_once("alembic.ini")
+```
 
 In a shell, before the application starts: ``python -m coord.integrations.alembic alembic.ini``.
 """

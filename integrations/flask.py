@@ -32,11 +32,13 @@ class Coord:
         """Configure the default client, which `coord.lock` and all other functions use.
 
         Afterwards, a view that times out waiting for a lock returns status 409, or 503 if coord's server is
-        unreachable::
+        unreachable:
 
-            @app.post("/reports/<day>")
-            @coord.synchronized("reports/{day}", timeout=0)
-            def report(day): ...
+        ```python
+        @app.post("/reports/<day>")
+        @coord.synchronized("reports/{day}", timeout=0)
+        def report(day): ...
+        ```
 
         Raises:
             UsageError: If a setting is unknown or malformed, or the default client is in use with other settings.

@@ -27,9 +27,9 @@ CHECK_SECONDS: Final = 10.0
 def leader_label(label: str) -> Callable[[coord.Leadership], None]:
     """Return a function that keeps a label on this pod while this process is the leader.
 
-    ::
-
-        coord.election("orders").leader_only(leader_label("coord.example/leader")).start()
+    ```python
+    coord.election("orders").leader_only(leader_label("coord.example/leader")).start()
+    ```
 
     Args:
         label: Name of the label, whose value is "true". Each election needs its own label, because the leader removes

@@ -1,10 +1,10 @@
 """SQLAlchemy: make PostgreSQL or SQLite reject writes from a process that has lost its lock.
 
-::
-
-    with coord.lock("stock") as held, Session(engine) as session, session.begin():
-        fence(session, held)
-        session.add(Order(...))
+```python
+with coord.lock("stock") as held, Session(engine) as session, session.begin():
+    fence(session, held)
+    session.add(Order(...))
+```
 """
 
 from __future__ import annotations

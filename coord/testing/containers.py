@@ -23,10 +23,10 @@ class EtcdContainer:
         image: An image that runs etcd and accepts its environment variables.
         ready_seconds: How long `start` waits for etcd to respond, excluding the time to pull the image.
 
-    Example::
-
-        with EtcdContainer() as etcd, coord.connect(etcd.url) as client:
-            ...
+    ```python
+    with EtcdContainer() as etcd, coord.connect(etcd.url) as client:
+        ...
+    ```
 
     Raises:
         docker.errors.DockerException: If the container engine cannot be reached.

@@ -1,15 +1,15 @@
 """pytest fixtures for applications that use coord. pytest loads them automatically if coord is installed.
 
-::
+```python
+def test_restock(coord_client):            # also the default client, which coord.lock() uses
+    restock()
+    assert coord_client.get("apples").text == "12"
 
-    def test_restock(coord_client):            # also the default client, which coord.lock() uses
-        restock()
-        assert coord_client.get("apples").text == "12"
-
-    def test_a_lost_lock(coord_server, coord_client):
-        held = coord_client.lock("stock", ttl=2).acquire()
-        coord_server.expire(held.lease)
-        assert held.lost.wait(5)
+def test_a_lost_lock(coord_server, coord_client):
+    held = coord_client.lock("stock", ttl=2).acquire()
+    coord_server.expire(held.lease)
+    assert held.lost.wait(5)
+```
 """
 
 from __future__ import annotations

@@ -21,10 +21,12 @@ except ImportError as error:
 class LockMiddleware(MiddlewareMixin):
     """Responds with status 409 if a view times out waiting for a lock.
 
-    The status is 503 if coord's server is unreachable::
+    The status is 503 if coord's server is unreachable:
 
-        @coord.synchronized("reports/{pk}", timeout=0)
-        def report(request, pk): ...
+    ```python
+    @coord.synchronized("reports/{pk}", timeout=0)
+    def report(request, pk): ...
+    ```
     """
 
     def process_exception(self, request: HttpRequest, exception: Exception) -> HttpResponse | None:
@@ -39,12 +41,12 @@ class LockMiddleware(MiddlewareMixin):
 class LeaderCommand(BaseCommand, ABC):
     """A management command that runs in one process of the cluster at a time. The other processes are on standby.
 
-    ::
-
-        class Command(LeaderCommand):
-            def handle_leader(self, leader, *args, **options):
-                while not leader.ended.wait(60):
-                    send_reminders()
+    ```python
+    class Command(LeaderCommand):
+        def handle_leader(self, leader, *args, **options):
+            while not leader.ended.wait(60):
+                send_reminders()
+    ```
 
     SIGTERM shuts the command down cleanly, so that the next process takes over immediately.
 

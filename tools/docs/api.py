@@ -25,7 +25,7 @@ PAGES = {
 """An object appears on the first page whose pattern matches the module that defines it."""
 
 SECTIONS = ("attributes", "description", "examples", "parameters", "raises", "returns", "yields")
-SIGNATURES_ONLY = json.dumps({f"show_docstring_{section}": False for section in SECTIONS})
+SIGNATURES_ONLY = {f"show_docstring_{section}": False for section in SECTIONS}
 
 
 def public_paths() -> dict[tuple[str, str], list[str]]:
@@ -58,13 +58,10 @@ def page_of(module: str, name: str) -> str:
     return next(page for page, pattern in PAGES.items() if re.search(pattern, module.replace("._blocking", "")))
 
 
-def entry(paths: list[str]) -> str:
+def entry(paths: list[str], **options: object) -> str:
     """Return the Markdown that renders the first path and makes the others link to it."""
-    aliases = paths[1:]
-    if paths[0].startswith("coord.errors."):
-        aliases = [*aliases, paths[0].removeprefix("coord.errors.")]  # the form used in Raises sections
-    anchors = "".join(f"[](){{#{alias}}}" for alias in aliases)
-    return f"{anchors}\n\n::: {paths[0]}\n"
+    anchors = "".join(f"[](){{#{alias}}}" for alias in paths[1:])
+    return f"{anchors}\n\n::: {paths[0]}\n    options: {json.dumps(options)}\n"
 
 
 def order(paths: list[str]) -> tuple[bool, bool]:
@@ -83,6 +80,27 @@ def asyncio_api() -> str:
     """Return the signatures of the asyncio interface, each with a link to its description."""
     shown = [paths for paths in public_paths().values() if blocking_path(paths[0])]
     shown.sort(key=order)
+    return "\n".join(f"{entry(paths, **SIGNATURES_ONLY)}\nSee [`{blocking_path(paths[0])}`][].\n" for paths in shown)
+
+
+def exceptions() -> str:
+    """Return the entries of all exceptions. The bare name is an alias too, because Raises sections use it."""
     return "\n".join(
-        f"{entry(paths)}    options: {SIGNATURES_ONLY}\n\nSee [`{blocking_path(paths[0])}`][].\n" for paths in shown
+        entry(
+            [*paths, name],
+            members=False,
+            inherited_members=False,
+            show_bases=True,
+            merge_init_into_class=False,
+            show_root_full_path=False,
+        )
+        + f"\n{_facts(getattr(errors, name))}\n"
+        for (module, name), paths in public_paths().items()
+        if module == errors.__name__
     )
+
+
+def _facts(kind: type) -> str:
+    if not issubclass(kind, errors.CoordError):
+        return ""
+    return f"`retryable = {kind.retryable}`, `outcome_known = {kind.outcome_known}`"

@@ -20,7 +20,7 @@ def _sections(path: str, command: Any) -> Iterator[str]:
     parameters = command.params
     yield f"{'###' if path.count(' ') > 1 else '##'} {path}"
     usage = command.collect_usage_pieces(command.context_class(command))
-    yield f"```text\n{path} {' '.join(usage)}\n```"
+    yield f"```text\n{path} {' '.join(usage).upper().replace('{', '').replace('}', '')}\n```"
     yield inspect.cleandoc(command.help or "")
     if parameters:
         yield "\n".join(["| Argument or option | Default | Description |", "|---|---|---|", *map(_row, parameters)])

@@ -3,7 +3,7 @@
 from typing import Any
 
 from coord.server.config.flag_table import FLAGS
-from tools.docs.api import api, asyncio_api
+from tools.docs.api import api, asyncio_api, exceptions
 from tools.docs.commands import commands
 
 
@@ -19,5 +19,5 @@ def server_flags() -> str:
 
 def define_env(env: Any) -> None:
     """Register the macros with Zensical."""
-    for macro in (api, asyncio_api, commands, server_flags):
+    for macro in (api, asyncio_api, commands, exceptions, server_flags):
         env.macro(macro)

@@ -53,9 +53,11 @@ def configure(
     """Configure the default clients of `coord` and `coord.aio`, in this process and its children.
 
     Call it at startup, before the first operation. It takes the same arguments as `Client`. Omitted arguments keep
-    their values from earlier calls or the environment, except that credentials are dropped if the server changes::
+    their values from earlier calls or the environment, except that credentials are dropped if the server changes:
 
-        coord.configure("http://10.0.0.1:2379", namespace="/shop/")
+    ```python
+    coord.configure("http://10.0.0.1:2379", namespace="/shop/")
+    ```
 
     It sets ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE`` for child processes. Credentials are passed only to forked
     children and to workers of `multiprocessing`.
