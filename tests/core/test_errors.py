@@ -7,7 +7,7 @@ from coord import errors
 
 def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     documented, path = {}, ["CoordError"]
-    for indent, name in re.findall(r"(?m)^    ([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
+    for indent, name in re.findall(r"(?m)^([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
         path[len(indent) // 4 + 1 :] = [name]
         documented[name] = path[-2]
     classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, errors.CoordError)]
