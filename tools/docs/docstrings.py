@@ -1,4 +1,4 @@
-"""Adapts two conventions of coord's docstrings to Griffe's parser."""
+"""Adapts the conventions of coord's docstrings to Griffe's parser."""
 
 import re
 from typing import Any
@@ -11,6 +11,9 @@ EXAMPLE = re.compile(r"^Example:(?=\n +>>>)", re.M)
 EXCEPTIONS = re.compile(r"^(    [A-Z]\w+(?:, [A-Z]\w+)*)\.$", re.M)
 """A line of exceptions that need no description. Griffe requires a colon after them."""
 
+ATTRIBUTES = re.compile(r"\n\nAttributes:((?:\n    .*)+)")
+ATTRIBUTE = re.compile(r"\n    (\w+): (.*(?:\n {8}.*)*)")
+
 
 class Docstrings(griffe.Extension):
     """Rewrites each docstring before it is parsed."""
@@ -20,3 +23,21 @@ class Docstrings(griffe.Extension):
         if obj.docstring:
             text, heading, raises = obj.docstring.value.partition("\nRaises:\n")
             obj.docstring.value = EXAMPLE.sub("Examples:", text + heading + EXCEPTIONS.sub(r"\1:", raises))
+
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        """Move each description from the Attributes section to the attribute's own entry, which would be empty."""
+        if not cls.docstring or cls.path.startswith("coord.errors."):  # exceptions are shown without members
+            return
+
+        def move(item: re.Match[str]) -> str:
+            member = cls.members.get(item[1])
+            if not isinstance(member, griffe.Attribute):
+                return item[0]
+            member.docstring = member.docstring or griffe.Docstring(" ".join(item[2].split()), parent=member)
+            return ""
+
+        def remainder(section: re.Match[str]) -> str:
+            items = ATTRIBUTE.sub(move, section[1])
+            return items and f"\n\nAttributes:{items}"
+
+        cls.docstring.value = ATTRIBUTES.sub(remainder, cls.docstring.value)

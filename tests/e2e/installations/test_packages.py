@@ -1,4 +1,4 @@
-"""The sdist and the wheel are complete, and have valid metadata."""
+"""The sdist and the wheel are complete and have valid metadata, and the wheel is enough to follow the tutorial."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 import coord
+from tests.e2e.installations.uv import uv
 from tests.support.documents import ROOT
+from tests.support.tutorial import run_tutorial
 
 
 def test_twine_accepts_both_packages(wheel: Path) -> None:
@@ -26,3 +30,12 @@ def test_the_wheel_contains_every_file_of_the_package(wheel: Path) -> None:
     }
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+
+
+@pytest.mark.slow
+def test_the_tutorial_runs_with_the_wheel_in_an_empty_environment(wheel: Path, tmp_path: Path) -> None:
+    venv, folder = tmp_path / "venv", tmp_path / "tutorial"
+    folder.mkdir()
+    uv("venv", "--python", sys.executable, venv)
+    uv("pip", "install", "--python", venv, "--constraint", ROOT / "constraints.txt", f"{wheel}[console]")
+    run_tutorial(venv / "bin", folder)
