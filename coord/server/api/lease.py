@@ -6,7 +6,6 @@ Source: etcd server/etcdserver/api/v3rpc/lease.go.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
 from typing import Any
 
 from coord._wire import methods, rpc_pb2
@@ -17,8 +16,7 @@ from coord.server.member.renewals import Renewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.protocol import LEASE_TIME_TO_LIVE
 from coord.server.runtime.pending import Pending, after, pending_for
-from coord.server.transport.grpc_calls import answer_in_batches
-from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
+from coord.server.transport.handler_table import Context, Identity, Row, Rule
 
 _POSITIVE = 2**63 - 1
 
@@ -55,7 +53,7 @@ class LeaseApi:
         return [
             Row(methods.LEASE_GRANT, self.grant, Rule.USER),
             Row(methods.LEASE_REVOKE, self.revoke, Rule.LEASE),
-            Row(methods.LEASE_KEEP_ALIVE, self.keep_alive, Rule.LEASE),
+            Row(methods.LEASE_KEEP_ALIVE, self.keep_alive, Rule.LEASE, batched=True),
             Row(methods.LEASE_TIME_TO_LIVE, self.time_to_live, Rule.LEASE),
             Row(methods.LEASE_LEASES, self.leases, Rule.LEASE),
         ]
@@ -124,15 +122,12 @@ class LeaseApi:
         scheduler = self._replica.scheduler
         return after(self._replica.read_barrier(), lambda: scheduler.run(self._state.lease_leases(ctx.identity)))
 
-    async def keep_alive(self, ctx: Context, stream: CallStream) -> None:
-        """Renew leases, with one response for each request, until the client closes its side of the stream.
+    def keep_alive(self, ctx: Context, requests: list[rpc_pb2.LeaseKeepAliveRequest]) -> Any:
+        """Renew leases, with one response for each request.
 
         Raises:
             Refused: If no leader responds in time, or the caller may not write the keys of a lease.
         """
-        await answer_in_batches(stream, partial(self._renew, ctx))
-
-    def _renew(self, ctx: Context, requests: list[rpc_pb2.LeaseKeepAliveRequest]) -> Any:
         leases = [request.ID for request in requests]
         if self._auth.enabled:
             leases = self._permitted(self._identify(ctx), leases)

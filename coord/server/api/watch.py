@@ -1,7 +1,9 @@
 """The Watch service. A stream multiplexes any number of watchers.
 
-Responses are buffered in a bounded per-stream queue and are sent as the client reads them, so a slow client delays only
-itself. While the queue is full, no further requests are read, because each request adds a response.
+Responses are buffered in a bounded per-stream queue. After each slice of applied entries, and before those entries are
+acknowledged, each stream's queue is written to its connection as a whole. If the client has not made room for that, a
+task sends the responses as the client reads them, so a slow client delays only itself. While the queue is full, no
+further requests are read, because each request adds a response.
 
 Source: etcd server/etcdserver/api/v3rpc/watch.go.
 """
@@ -15,9 +17,8 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.server.member.replica import Replica
-from coord.server.transport.grpc_calls import per_connection
+from coord.server.transport.grpc_calls import StreamCall, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
-from coord.server.watch.hub import WatchHub
 from coord.server.watch.stream import WatchQuota, WatchStream
 
 # Spreads the progress notifications of streams that were opened at the same time.
@@ -38,11 +39,13 @@ class WatchApi:
         self, replica: Replica, identify: Callable[[Context], Identity], *, progress_interval_s: float
     ) -> None:
         """`identify` returns the current user of a stream."""
-        self._hub: WatchHub = replica.state.watch_hub
+        self._hub = replica.state.watch_hub
         self._auth = replica.state.auth
         self._identify = identify
         self._random = replica.environment.random
         self._interval_s = max(progress_interval_s, _INTERVAL_MIN_S)
+        self._unflushed: dict[_Session, None] = {}
+        replica.before_responses.append(self._flush)
 
     def rows(self) -> list[Row]:
         """Return the handlers of this service."""
@@ -54,13 +57,24 @@ class WatchApi:
         Raises:
             Refused: If a request cannot be decoded.
         """
-        quota = per_connection(ctx.call, WatchQuota)
         interval_s = self._interval_s * (1 + self._random.random() * _JITTER)
-        session = _Session(self._hub, quota, stream, interval_s, lambda request: self._refusal(ctx, request))
+        watch_stream = self._hub.open(lambda: self._flush_soon(session), per_connection(ctx.call, WatchQuota))
+        watch_stream.output = stream if isinstance(stream, StreamCall) else None
+        session: _Session = _Session(watch_stream, stream, interval_s, lambda request: self._refusal(ctx, request))
         try:
             await session.run()
         finally:
             session.close()
+
+    def _flush_soon(self, session: _Session) -> None:
+        if not self._unflushed:  # for responses that are not caused by an entry
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unflushed[session] = None
+
+    def _flush(self) -> None:
+        sessions, self._unflushed = self._unflushed, {}
+        for session in sessions:
+            session.flush()
 
     def _refusal(self, ctx: Context, request: rpc_pb2.WatchCreateRequest) -> str:
         """Return why the caller may not watch these keys, formatted as a Go gRPC error; empty if it may."""
@@ -73,12 +87,11 @@ class WatchApi:
 
 
 class _Session:
-    """One stream: a task reads requests, and `run` sends the queued responses."""
+    """One stream: a task reads requests, and `run` sends the responses that `flush` cannot."""
 
     def __init__(
         self,
-        hub: WatchHub,
-        quota: WatchQuota,
+        watch_stream: WatchStream,
         stream: CallStream,
         interval_s: float,
         refusal: Callable[[rpc_pb2.WatchCreateRequest], str],
@@ -88,9 +101,16 @@ class _Session:
         self._interval_s = interval_s
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
-        self._watch_stream: WatchStream = hub.open(self._wake.set, quota)
+        self._watch_stream = watch_stream
         self._ticker: asyncio.TimerHandle | None = None
         self._reader: asyncio.Task[None] | None = None
+
+    def flush(self) -> None:
+        """Write the queued responses now if possible, and otherwise leave them to `run`."""
+        if self._watch_stream.flush():
+            self._room.set()
+        else:
+            self._wake.set()
 
     async def run(self) -> None:
         """Send queued responses as the client reads them.
@@ -107,6 +127,7 @@ class _Session:
                 await send(response)
                 if not watch_stream.full:
                     self._room.set()
+            self._room.set()
             self._wake.clear()
             if reader.done():
                 reader.result()

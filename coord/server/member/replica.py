@@ -68,6 +68,7 @@ class Replica:
         applied: Index of the last entry that is fully applied.
         admission: Checks each command before it is proposed.
         send: Sends messages to other members. Delivery is not guaranteed.
+        before_responses: Called after each slice of applied entries, before their responses are sent.
         after_apply: Called after each slice of applied entries, once their responses are sent.
         on_leader_ready: Called when this member is the leader and has applied all entries from earlier terms.
         on_members_changed: Called when the membership has changed.
@@ -100,6 +101,7 @@ class Replica:
         self.metrics = metrics or Metrics()
         self.limits = admission.limits
         self.scheduler = Scheduler(loop)
+        self.before_responses: list[Callable[[], None]] = []
         self.after_apply: list[Callable[[], None]] = []
         self.on_leader_ready: list[Callable[[], None]] = []
         self.on_members_changed: list[Callable[[], None]] = []
@@ -500,6 +502,8 @@ class Replica:
                 while committed and units < limit:
                     units += self._begin_entry(committed[0], limit)
             self.seal()
+            for call in self.before_responses:
+                call()
             self._deliver_results()
             for call in self.after_apply:
                 call()

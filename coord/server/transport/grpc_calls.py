@@ -31,6 +31,8 @@ _UNSENT_BYTES = 256 << 20
 _SMALL_BUFFER_BYTES = 4 << 10
 """Calls below this size are exempt from both limits, so that large messages cannot break lease renewals."""
 
+_BATCH_REQUESTS = 500
+
 _HELD_BYTES = 1 << 20
 """Input limit for a held connection. Flow control allows a client far less before the server's SETTINGS."""
 
@@ -72,7 +74,7 @@ class GrpcConnection(Connection):
         """Reject the newest calls, so that the oldest can finish."""
         total = 0
         for call in tuple(self.streams.values()):
-            if isinstance(call, UnaryCall | StreamCall) and call.buffered > _SMALL_BUFFER_BYTES:
+            if isinstance(call, UnaryCall | _StreamingCall) and call.buffered > _SMALL_BUFFER_BYTES:
                 if total > _BUFFERED_BYTES:
                     call.refuse(statuses.TOO_MANY_REQUESTS)
                 total += call.buffered
@@ -99,6 +101,7 @@ def is_congested(call: object) -> bool:
     return isinstance(call, _Call) and call._connection.writer.congested
 
 
+_OK = Status(statuses.OK, "")
 _NOT_ONE_MESSAGE = Status(statuses.INTERNAL, "a unary request must be exactly one message")
 DEADLINE_EXCEEDED = Status(statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
@@ -125,7 +128,10 @@ class ServedMethod:
 
 
 class _Call(Stream):
-    """Base class for calls. Implements `coord.server.transport.handler_table.Call`."""
+    """Base class for calls, which add themselves to their connection.
+
+    Implements `coord.server.transport.handler_table.Call`.
+    """
 
     __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_started")
 
@@ -139,6 +145,7 @@ class _Call(Stream):
         self._started = perf_counter()
         self._buffer = bytearray()  # received but not yet passed to the handler
         self._consumed = 0  # bytes not yet credited to the stream window
+        connection.streams[stream_id] = self
 
     @property
     def buffered(self) -> int:
@@ -187,6 +194,9 @@ class _Call(Stream):
         if self._consumed > STREAM_WINDOW // 2 and not self.complete:
             self._connection.writer.send_window_update(self.stream_id, self._consumed)
             self._consumed = 0
+
+    def _status_of(self, error: BaseException) -> Status:
+        return error.status if isinstance(error, Refused) else self._method.handler_failed(self._method.row, error)
 
 
 class UnaryCall(_Call):
@@ -266,7 +276,7 @@ class UnaryCall(_Call):
         self._connection.writer.respond(self, message)
 
     def _fail(self, error: BaseException) -> None:
-        status = error.status if isinstance(error, Refused) else self._method.handler_failed(self._method.row, error)
+        status = self._status_of(error)
         self._record(status.code)
         end_call(self._connection, self, status)
 
@@ -274,42 +284,29 @@ class UnaryCall(_Call):
         self._method.table.record(self._method.row, code, perf_counter() - self._started)
 
 
-class StreamCall(_Call):
-    """A streaming call, handled by a task. Implements `coord.server.transport.handler_table.CallStream`."""
+class _StreamingCall(_Call):
+    """Base class for calls with any number of messages."""
 
-    __slots__ = ("_cancelled", "_headers_sent", "_needs_request", "_on_data", "_refusal", "_task", "_timer", "_wakeup")
+    __slots__ = ("_headers_sent", "_needs_request", "_refusal", "_timer")
 
     def __init__(
         self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
     ) -> None:
         super().__init__(method, connection, stream_id, headers)
         self._headers_sent = False
-        self._cancelled = False
         self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
         self._refusal: Status | None = None
-        self._on_data: Callable[[], None] | None = None
-        self._wakeup: asyncio.Future[None] | None = None
-        context = Context(self)
-        context.on_end(self._cancel)
-        loop = asyncio.get_running_loop()
-        self._task: asyncio.Task[None] | None = loop.create_task(self._handle(context))
-        method.tasks.add(self._task)
-        self._task.add_done_callback(self._task_done)
-        timeout = headers.timeout
-        self._timer = None if timeout is None else loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
+        context, timeout = Context(self), headers.timeout
+        self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
+        self._start(context)
 
-    def _cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+    def _start(self, context: Context) -> None:
+        """Start handling the call."""
+        raise NotImplementedError
 
-    def _task_done(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled() and not self._cancelled:
-            # The deadline passed before the task started, so `_handle` could not respond.
-            end_call(self._connection, self, DEADLINE_EXCEEDED)
-        self._method.tasks.discard(task)
-        self._task = None
-        if self._timer is not None:
-            self._timer.cancel()
+    def _wake(self) -> None:
+        """React to new input."""
+        raise NotImplementedError
 
     def data_received(self, data: bytes) -> None:
         """Buffer the bytes until the handler reads a request."""
@@ -325,10 +322,54 @@ class StreamCall(_Call):
         self._buffer = bytearray()  # `clear` shrinks in place, which fragments the heap
         self._wake()
 
+    def write(self, messages: Sequence[bytes]) -> bool:
+        """Send encoded messages. If this returns False, nothing more may be sent until `on_sent` is called."""
+        headers, self._headers_sent = b"" if self._headers_sent else frames.start(self.stream_id), True
+        return self._connection.writer.send(self, messages, headers)
+
+    def _next_request(self) -> Any:
+        """Return the next request if it has arrived, otherwise None."""
+        if len(self._buffer) < (size := self._message_size(self._buffer)):
+            if self._refusal is not None:
+                raise Refused(self._refusal)
+            if self.complete and (self._buffer or self._needs_request):
+                raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+            self._update_window()
+            return None
+        self._needs_request = False
+        raw = bytes(self._buffer[PREFIX_BYTES:size])
+        del self._buffer[:size]
+        return decode(self._method.row, raw)
+
+
+class StreamCall(_StreamingCall):
+    """A streaming call, handled by a task. Implements `coord.server.transport.handler_table.CallStream`."""
+
+    __slots__ = ("_cancelled", "_task", "_wakeup")
+
+    def _start(self, context: Context) -> None:
+        self._cancelled = False
+        self._wakeup: asyncio.Future[None] | None = None
+        context.on_end(self._cancel)
+        self._task: asyncio.Task[None] | None = asyncio.create_task(self._handle(context))
+        self._method.tasks.add(self._task)
+        self._task.add_done_callback(self._task_done)
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _task_done(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() and not self._cancelled:
+            # The deadline passed before the task started, so `_handle` could not respond.
+            end_call(self._connection, self, DEADLINE_EXCEEDED)
+        self._method.tasks.discard(task)
+        self._task = None
+        if self._timer is not None:
+            self._timer.cancel()
+
     def _wake(self) -> None:
-        if self._on_data is not None:
-            self._on_data()
-        elif self._wakeup is not None and not self._wakeup.done():
+        if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
     def cancelled(self) -> None:
@@ -350,19 +391,9 @@ class StreamCall(_Call):
                 self._wakeup = None
         return request
 
-    def _next_request(self) -> Any:
-        """Return the next request if it has arrived, otherwise None."""
-        if len(self._buffer) < (size := self._message_size(self._buffer)):
-            if self._refusal is not None:
-                raise Refused(self._refusal)
-            if self.complete and (self._buffer or self._needs_request):
-                raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
-            self._update_window()
-            return None
-        self._needs_request = False
-        raw = bytes(self._buffer[PREFIX_BYTES:size])
-        del self._buffer[:size]
-        return decode(self._method.row, raw)
+    def has_room(self, messages: int, size: int) -> bool:
+        """Return whether `write` would immediately send this many messages with this total size."""
+        return not self._cancelled and messages * PREFIX_BYTES + size <= self._connection.writer.room(self)
 
     async def send(self, message: Any) -> None:
         """Send a message or its encoding, waiting for the client's flow-control window.
@@ -376,9 +407,7 @@ class StreamCall(_Call):
         raw = message if message.__class__ is bytes else message.SerializeToString()
         if self._connection.unsent_bytes > _UNSENT_BYTES and len(raw) > _SMALL_BUFFER_BYTES:
             raise Refused(_TOO_SLOW)
-        headers = b"" if self._headers_sent else frames.start(self.stream_id)
-        self._headers_sent = True
-        if not self._connection.writer.send(self, raw, headers):
+        if not self.write((raw,)):
             sent = asyncio.get_running_loop().create_future()
             self.on_sent = lambda: None if sent.done() else sent.set_result(None)
             self._connection.unsent_bytes += len(raw)
@@ -388,106 +417,95 @@ class StreamCall(_Call):
                 self._connection.unsent_bytes -= len(raw)
 
     async def _handle(self, context: Context) -> None:
-        method, status = self._method, Status(statuses.OK, "")
+        status = _OK
         try:
-            await method.table.stream(method.row, context, self)
-        except Refused as refused:
-            status = refused.status
+            await self._method.table.stream(self._method.row, context, self)
         except ClientDisconnected:
             return
         except asyncio.CancelledError as error:
             if self._cancelled:
                 raise
-            status = context.ended or method.handler_failed(method.row, error)
-        except Exception as error:  # noqa: BLE001 - reported, and answered with INTERNAL
-            status = method.handler_failed(method.row, error)
+            status = context.ended or self._status_of(error)
+        except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
+            status = self._status_of(error)
         if not self._cancelled:
             end_call(self._connection, self, status, headers_sent=self._headers_sent)
 
 
-BATCH_REQUESTS = 500
+class BatchedCall(_StreamingCall):
+    """A stream whose batched handler runs in the read callback. Requests that arrive during a batch form the next."""
 
-Answer = Callable[[list[Any]], Any]
-"""Returns encoded responses to some requests, or a `Pending` for them. Called again with the remaining requests."""
+    __slots__ = ("_context", "_pending", "_requests")
 
-
-async def answer_in_batches(stream: Any, answer: Answer) -> None:
-    """Send one response for each request of a stream, in order, until the client half-closes it.
-
-    Raises:
-        Refused: A request is invalid, or `answer` rejects it.
-    """
-    if isinstance(stream, StreamCall):
-        await _BatchedCall(stream, answer).run()
-        return
-    while (request := await stream.receive()) is not None:
-        responses = answer([request])
-        await stream.send((await responses if isinstance(responses, Pending) else responses)[0])
-
-
-class _BatchedCall:
-    """Handles requests in the read callback. Requests that arrive during a batch form the next one."""
-
-    def __init__(self, call: StreamCall, answer: Answer) -> None:
-        self._call = call
-        self._answer = answer
+    def _start(self, context: Context) -> None:
+        self._context: Context | None = context  # None once the call has ended
         self._requests: list[Any] = []
-        self._pending: Pending[Any] | None = None
-        self._busy = False  # handling a batch, or blocked on the client's flow-control window
-        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def run(self) -> None:
-        self._call._on_data = self._start
+        self._pending: Pending[list[bytes]] | None = None
+        context.on_end(self._interrupted)
         try:
-            self._start()
-            await self._ended
-        finally:
-            self._call._on_data = self._call.on_sent = None
-            if self._pending is not None:
-                self._pending.cancel()
+            if (waiting := self._method.table.stream_opened(self._method.row, context)) is not None:
+                self._respond(waiting.map(lambda _: []))
+        except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
+            self._end(self._status_of(error))
 
-    def _start(self) -> None:
-        if self._busy or self._ended.done():
+    def _wake(self) -> None:
+        if self._context is None or self._pending is not None or self.unsent:
             return
-        call, requests = self._call, self._requests
+        requests = self._requests
         try:
-            while len(requests) < BATCH_REQUESTS and (request := call._next_request()) is not None:
+            while len(requests) < _BATCH_REQUESTS and (request := self._next_request()) is not None:
                 requests.append(request)
             if requests:
-                self._busy = True
-                responses = self._answer(requests)
-                if isinstance(responses, Pending):
-                    self._pending = responses
-                    responses.on_done(self._answered)
-                else:
-                    self._send(responses)
-            elif call.complete:
-                self._ended.set_result(None)
-        except Exception as error:  # noqa: BLE001 - raised by `run`
-            self._ended.set_exception(error)
+                self._respond(self._method.row.handler(self._context, requests))
+            elif self.complete:
+                self._end(_OK)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._end(self._status_of(error))
 
-    def _answered(self, responses: Pending[list[bytes]]) -> None:
-        if self._ended.done():
+    def _respond(self, responses: list[bytes] | Pending[list[bytes]]) -> None:
+        if isinstance(responses, Pending):
+            self._pending = responses
+            responses.on_done(self._done)
             return
-        if responses.error is not None:
-            self._ended.set_exception(responses.error)
-        else:
-            self._send(responses.result())
-
-    def _send(self, responses: list[bytes]) -> None:
-        call = self._call
         del self._requests[: len(responses)]
-        headers, call._headers_sent = b"" if call._headers_sent else frames.start(call.stream_id), True
-        if call._connection.writer.send_all(call, responses, headers):
-            self._continue()
+        if responses and not self.write(responses):
+            self.on_sent = self._continue
         else:
-            call.on_sent = self._continue
+            self._continue()
+
+    def _done(self, responses: Pending[list[bytes]]) -> None:
+        self._pending = None
+        if self._context is None:
+            return
+        if responses.error is None:
+            self._respond(responses.result())
+        else:
+            self._end(self._status_of(responses.error))
 
     def _continue(self) -> None:
-        call, self._busy = self._call, False
-        call.on_sent = None
-        if self._requests or call._buffer or call.complete or call._refusal:
-            asyncio.get_running_loop().call_soon(self._start)
+        if self._requests or self._buffer or self.complete or self._refusal:
+            self._connection._loop.call_soon(self._wake)
+
+    def _interrupted(self) -> None:
+        if self._context is not None and self._context.ended is not None:
+            self._end(self._context.ended)
+
+    def _end(self, status: Status) -> None:
+        self._release(status.code)
+        end_call(self._connection, self, status, headers_sent=self._headers_sent)
+
+    def cancelled(self) -> None:
+        """Handle a cancellation or disconnect by the client."""
+        self._release(statuses.CANCELLED)
+
+    def _release(self, code: int) -> None:
+        context, self._context, self.on_sent = self._context, None, None
+        if context is not None:
+            self._method.table.stream_closed(self._method.row, context, code)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._pending is not None:
+            self._pending.cancel()
 
 
 def end_call(

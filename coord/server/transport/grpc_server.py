@@ -1,8 +1,8 @@
 """gRPC over HTTP/2: serves a handler table on any number of addresses.
 
-`GrpcServer` accepts connections and creates a `UnaryCall` or a `StreamCall` for each request. A unary call needs no
-task and no future: its handler runs in the callback that received the last byte of the request, and the response is
-sent from the callback that produced it.
+`GrpcServer` accepts connections and creates a `UnaryCall`, `BatchedCall` or `StreamCall` for each request. Only the
+last needs a task. The handlers of the others run in the callback that received the last byte of a request, and the
+response is sent from the callback that produced it.
 
 Handlers may return work that is not finished yet: a scheduler job, work that starts after other work (`after`), or a
 coroutine (`pending_for`).
@@ -28,7 +28,7 @@ from coord.server.config.urls import Url
 from coord.server.runtime.logs import logger
 from coord.server.transport import listeners
 from coord.server.transport.certificates import Certificates, address_mismatch
-from coord.server.transport.grpc_calls import GrpcConnection, ServedMethod, StreamCall, UnaryCall, end_call
+from coord.server.transport.grpc_calls import BatchedCall, GrpcConnection, ServedMethod, StreamCall, UnaryCall, end_call
 from coord.server.transport.grpc_headers import RequestHeaders
 from coord.server.transport.handler_table import Row, Table
 from coord.server.transport.http1 import Handler, HttpConnection
@@ -90,7 +90,7 @@ class GrpcServer:
         self._handlers: set[asyncio.Task[None]] = set()
         self._methods = {
             row.method.path: (
-                UnaryCall if row.method.kind is Kind.UNARY else StreamCall,
+                UnaryCall if row.method.kind is Kind.UNARY else BatchedCall if row.batched else StreamCall,
                 ServedMethod(table, row, table.unary(row), receive_bytes_max, handler_failed, self._handlers),
             )
             for row in table
@@ -277,7 +277,7 @@ class GrpcServer:
             return
         assert isinstance(connection, GrpcConnection)
         call, method = found
-        connection.streams[stream_id] = call(method, connection, stream_id, headers)
+        call(method, connection, stream_id, headers)
 
 
 def report_failure(table: Table, on_error: Callable[[BaseException], None], row: Row, error: BaseException) -> Status:

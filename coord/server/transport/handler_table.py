@@ -1,10 +1,12 @@
 """The handler table: the methods that the server offers, independent of the transport.
 
 A unary handler is a plain function ``handler(ctx, request) -> message | bytes | Pending``. A stream handler is ``async
-handler(ctx, stream)``; for a server stream the request is the first message received. `Table` does the work common to
-all calls: it checks for a leader, authenticates the caller, counts calls and logs slow ones.
+handler(ctx, stream)``; for a server stream the request is the first message received. A batched handler serves a stream
+that has one response for each request, and needs no task: ``handler(ctx, requests) -> list[bytes] | Pending`` returns
+the responses to one or more leading requests, and is called again with the rest.
 
-`Health` is the standard gRPC health service.
+`Table` does the work common to all calls: it checks for a leader, authenticates the caller, counts calls and logs slow
+ones.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ class Row:
             the client requires one.
         always_served: Also available during startup and shutdown.
         served_by_learner: Returns whether a learner serves a request. By default it serves none.
+        batched: The handler is a batched handler.
         metrics: counters.
     """
 
@@ -71,6 +74,7 @@ class Row:
     needs_leader: bool = True
     always_served: bool = False
     served_by_learner: Callable[[Any], bool] = lambda request: False
+    batched: bool = False
     metrics: RowMetrics = field(default_factory=RowMetrics)
 
 
@@ -166,16 +170,11 @@ class Table:
         Raises:
             Refused: The stream ends with this status.
         """
-        metrics = row.metrics
-        metrics.started += 1
-        self._streams[ctx] = None
         code = statuses.OK
         try:
-            waiting = self.check(ctx, row, None)
-            self._count_version(ctx)
-            if waiting is not None:
+            if (waiting := self.stream_opened(row, ctx)) is not None:
                 await waiting
-            await row.handler(ctx, stream)
+            await (_answer_each(row, ctx, stream) if row.batched else row.handler(ctx, stream))
         except Refused as refused:
             code = refused.status.code
             raise
@@ -186,8 +185,24 @@ class Table:
             code = statuses.INTERNAL
             raise
         finally:
-            self._streams.pop(ctx, None)
-            metrics.codes[code] += 1
+            self.stream_closed(row, ctx, code)
+
+    def stream_opened(self, row: Row, ctx: Context) -> Pending[Any] | None:
+        """Register a stream and `check` it. `stream_closed` must follow, even if the stream is rejected.
+
+        Raises:
+            Refused: The stream ends with this status.
+        """
+        row.metrics.started += 1
+        self._streams[ctx] = None
+        waiting = self.check(ctx, row, None)
+        self._count_version(ctx)
+        return waiting
+
+    def stream_closed(self, row: Row, ctx: Context, code: int) -> None:
+        """Unregister and count a finished stream."""
+        del self._streams[ctx]
+        row.metrics.codes[code] += 1
 
     def check(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
         """Run the checks common to all calls. If a `Pending` is returned, the handler must wait for it.
@@ -237,6 +252,12 @@ class Table:
             if anonymous or len(version) > _VERSION_LENGTH_MAX or len(self.client_versions) >= _VERSIONS_MAX:
                 version = "other"
         self.client_versions[version] += 1
+
+
+async def _answer_each(row: Row, ctx: Context, stream: CallStream) -> None:
+    while (request := await stream.receive()) is not None:
+        responses = row.handler(ctx, [request])
+        await stream.send((await responses if isinstance(responses, Pending) else responses)[0])
 
 
 def decode(row: Row, raw: bytes) -> Any:

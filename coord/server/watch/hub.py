@@ -24,11 +24,16 @@ from typing import Final
 
 from coord.server.mvcc.store import Change, Store
 from coord.server.runtime.invariant import invariant
-from coord.server.runtime.steps import STEP, Steps
+from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.watch.catch_up import is_batch_full, is_batch_small, read_backlog, send_batch
 from coord.server.watch.events import RevisionEvents
 from coord.server.watch.index import WatcherIndex
 from coord.server.watch.stream import Watcher, WatchQuota, WatchStream
+
+_EVENTS_PER_UNIT: Final = 32
+_FLUSHED_BYTES: Final = 1 << 16
+_WRITE_UNITS: Final = 5
+"""Each stream that gets events is written to after the step."""
 
 
 class WatchHub:
@@ -85,18 +90,27 @@ class WatchHub:
             yield 1 + len(groups) // 4
         events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
         for group, positions in matches.values():
-            by_options: dict[tuple[bool, bool, bool], list[bytes]] = {}
+            by_options: dict[tuple[bool, bool, bool], tuple[list[bytes], int]] = {}
+            units = 0
             for watcher in list(group):
                 options = watcher.prev_kv, watcher.no_put, watcher.no_delete
                 if options not in by_options:
-                    by_options[options] = yield from events.select(watcher, positions)
-                selected = by_options[options]
+                    selected = yield from events.select(watcher, positions)
+                    by_options[options] = selected, _delivery_units(selected)
+                selected, cost = by_options[options]
+                units += cost
                 # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
-                due = selected and watcher.synced and watcher.next_revision <= revision
-                if due and not watcher.stream.enqueue_events(watcher, header, selected):
-                    self._fall_behind(watcher, revision)
-                    watcher.stream.block(watcher)
-                yield 2 + len(selected) // _EVENTS_PER_UNIT
+                if selected and watcher.synced and watcher.next_revision <= revision:
+                    stream = watcher.stream
+                    if not stream.queue:
+                        units += _WRITE_UNITS
+                    if not stream.enqueue_events(watcher, header, selected):
+                        self._fall_behind(watcher, revision)
+                        stream.block(watcher)
+                if units >= STEP // 8:
+                    yield units
+                    units = 0
+            yield units
         self.unpublished = []
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
@@ -218,4 +232,6 @@ class WatchHub:
         }
 
 
-_EVENTS_PER_UNIT: Final = 32
+def _delivery_units(events: list[bytes]) -> int:
+    """Return the work for one watcher. It includes copying the events, unless they are too large to be flushed."""
+    return 1 + len(events) // _EVENTS_PER_UNIT + min(sum(map(len, events)), _FLUSHED_BYTES) // UNIT_BYTES

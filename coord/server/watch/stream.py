@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -42,6 +42,7 @@ class Watcher:
     prev_kv: bool = False
     fragment: bool = False
     progress: bool = False
+    id_field: bytes = b""  # the encoded ID
     idle: bool = True  # no events since the last progress notification was due
     # Events read while catching up that are not queued yet. They belong to complete revisions, all below
     # `next_revision`.
@@ -95,17 +96,26 @@ class Hub(Protocol):
     def remove_stream(self, stream: WatchStream) -> None: ...
 
 
+class Output(Protocol):
+    """A connection to which responses can be written without waiting."""
+
+    def has_room(self, messages: int, size: int) -> bool: ...
+    def write(self, messages: Sequence[bytes]) -> object: ...
+
+
 class WatchStream:
     """A client stream's watchers and response queue. Created by `WatchHub.open`.
 
     This is a sans-I/O state machine, and requests are method calls. `pop` returns the encoded responses in order, and
-    `wake` is called when one is available. Events that do not fit in the queue are read from the store later.
+    `wake` is called when one is available. With an `output`, `flush` sends all of them at once if the client keeps up.
+    Events that do not fit in the queue are read from the store later.
 
     Source: etcd server/etcdserver/api/v3rpc/watch.go, server/storage/mvcc/watcher.go.
     """
 
     def __init__(self, hub: Hub, wake: Callable[[], None], quota: WatchQuota) -> None:
         self.quota = quota
+        self.output: Output | None = None
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}  # watchers that are behind and waiting for room in the queue
         self.closed = False
@@ -113,7 +123,7 @@ class WatchStream:
         self._wake = wake
         # The header fields and events of each response. `pop` joins them, so that waiting streams can share the encoded
         # events.
-        self._queue: deque[tuple[bytes, list[bytes]]] = deque()
+        self.queue: deque[tuple[bytes, list[bytes]]] = deque()
         self._bytes = 0  # in the queue
         self._sending_bytes = 0  # size of the last response returned by `pop`
         self._next_id = 0
@@ -138,7 +148,7 @@ class WatchStream:
             return self.refuse(WATCH_DUPLICATE_ID)
         if self.quota.watcher_bytes >= QUOTA_WATCHER_BYTES:
             return self.refuse(TOO_MANY_WATCHERS)
-        watcher = Watcher(self, watch_id, start, end)
+        watcher = Watcher(self, watch_id, start, end, id_field=_field_id(watch_id))
         self.quota.watcher_bytes += watcher.size
         filters = list(request.filters)
         watcher.no_put, watcher.no_delete = NO_PUT in filters, NO_DELETE in filters
@@ -146,7 +156,7 @@ class WatchStream:
         watcher.progress = request.progress_notify
         watcher.start_revision = request.start_revision
         self.watchers[watch_id] = watcher
-        self._enqueue(self._hub.header() + _field_id(watch_id) + _CREATED)
+        self._enqueue(self._hub.header() + watcher.id_field + _CREATED)
         self._hub.start(watcher)
         return watch_id
 
@@ -164,7 +174,7 @@ class WatchStream:
         if watcher is None:
             return False
         self._remove_watcher(watcher)
-        self._enqueue(self._hub.header() + _field_id(watch_id) + _CANCELED)
+        self._enqueue(self._hub.header() + watcher.id_field + _CANCELED)
         return True
 
     def progress(self) -> bool:
@@ -187,7 +197,7 @@ class WatchStream:
             if not watcher.progress:
                 continue
             if watcher.idle and watcher.synced and watcher.start_revision <= revision and not self.full:
-                self._enqueue(self._hub.header() + _field_id(watcher.id))
+                self._enqueue(self._hub.header() + watcher.id_field)
             watcher.idle = True
 
     def close(self) -> None:
@@ -196,11 +206,12 @@ class WatchStream:
             return
         for watcher in list(self.watchers.values()):
             self._remove_watcher(watcher)
-        self._queue.clear()
+        self.queue.clear()
         self.quota.waiting.pop(self, None)
         self._release(self._bytes + self._sending_bytes)
         self._bytes = self._sending_bytes = 0
         self.closed = True
+        self._wake, self.output = lambda: None, None  # they refer back to this stream
         self._hub.remove_stream(self)
 
     # --- responses
@@ -209,20 +220,35 @@ class WatchStream:
         """Return the next encoded `WatchResponse`, or None if there is none. The previous one must have been sent."""
         self._release(self._sending_bytes)
         self._sending_bytes = 0
-        if not self._queue:
+        if not self.queue:
             if self.blocked:
                 self._hub.resume(self)
             return None
-        header_fields, events = self._queue.popleft()
+        header_fields, events = self.queue.popleft()
         self._sending_bytes = len(header_fields) + sum(map(len, events))
         self._bytes -= self._sending_bytes
         # Wait until the queue is half empty, because resuming after every response would cost a lookup each time.
-        if self.blocked and len(self._queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
+        if self.blocked and len(self.queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
             self._hub.resume(self)
         return b"".join((header_fields, *events)) if events else header_fields
 
+    def flush(self) -> bool:
+        """Write the whole queue to `output`. Return False if the responses must be sent one by one, with `pop`."""
+        queue, output = self.queue, self.output
+        if not queue:
+            return True
+        if output is None or self._sending_bytes or not output.has_room(len(queue), self._bytes):
+            return False
+        output.write([header_fields + b"".join(events) for header_fields, events in queue])
+        queue.clear()
+        size, self._bytes = self._bytes, 0
+        self._release(size)
+        if self.blocked:
+            self._hub.resume(self)
+        return True
+
     def __len__(self) -> int:
-        return len(self._queue)
+        return len(self.queue)
 
     @property
     def full(self) -> bool:
@@ -230,7 +256,7 @@ class WatchStream:
 
         Responses to requests are still queued, so the caller should stop reading requests while this is true.
         """
-        return len(self._queue) >= QUEUE_RESPONSES or self._bytes >= QUEUE_BYTES
+        return len(self.queue) >= QUEUE_RESPONSES or self._bytes >= QUEUE_BYTES
 
     @property
     def has_room(self) -> bool:
@@ -239,7 +265,9 @@ class WatchStream:
         Most of the quota is reserved for idle streams, so that stalled streams do not block the others.
         """
         used = self.quota.queued_bytes
-        return not self.full if used < QUOTA_QUEUE_BYTES // 4 else used < QUOTA_QUEUE_BYTES and not self._busy
+        if used < QUOTA_QUEUE_BYTES // 4:
+            return len(self.queue) < QUEUE_RESPONSES and self._bytes < QUEUE_BYTES
+        return used < QUOTA_QUEUE_BYTES and not self._busy
 
     @property
     def _busy(self) -> bool:
@@ -247,10 +275,10 @@ class WatchStream:
 
     def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes]) -> bool:
         """Queue a response with events. Return False if there is no room."""
-        if not self.has_room:
+        if not (self.has_room or (self.flush() and self.has_room)):
             return False
         watcher.idle = False
-        header_fields = header + _field_id(watcher.id)
+        header_fields = header + watcher.id_field
         if watcher.fragment and len(events) > 1:
             for part in _fragments(header_fields, events, self._hub.fragment_bytes):
                 self._enqueue(*part)
@@ -267,14 +295,14 @@ class WatchStream:
     def cancel_compacted(self, watcher: Watcher, header: bytes, revision: int) -> None:
         """Cancel a watcher whose next revision is compacted. The response is queued even if the queue is full."""
         self._remove_watcher(watcher)
-        self._enqueue(b"%b%b%b\x28%b" % (header, _field_id(watcher.id), _CANCELED, varint(revision)))
+        self._enqueue(b"%b%b%b\x28%b" % (header, watcher.id_field, _CANCELED, varint(revision)))
 
     def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS) -> None:
-        self._queue.append((header_fields, events))
+        self.queue.append((header_fields, events))
         size = len(header_fields) + sum(map(len, events))
         self._bytes += size
         self.quota.queued_bytes += size
-        if len(self._queue) == 1:
+        if len(self.queue) == 1:
             self._wake()
 
     def _release(self, size: int) -> None:

@@ -63,7 +63,7 @@ def test_streams_that_wait_with_the_same_event_share_it(watched):
     for stream in streams:
         stream.create(create(b"k"))
     watched.put(b"k", b"v" * 100_000)
-    assert len({id(events[0]) for stream in streams for _, events in stream._queue if events}) == 1
+    assert len({id(events[0]) for stream in streams for _, events in stream.queue if events}) == 1
 
 
 def test_a_queue_is_bounded_in_bytes_too(watched):

@@ -10,6 +10,9 @@ from coord.server.transport.http2.stream import Stream, ignore
 _BACKLOG_BYTES = 16 << 20
 _BACKLOG_RESPONSES = 10_000
 
+_IMMEDIATE_BYTES = 1 << 16
+"""Larger messages of a stream take turns with those of other streams."""
+
 _SEND_BYTES = 1 << 20
 _SEND_FRAMES = 500
 """How much queued data is sent before other connections get their turn, if the client reads as fast as we write."""
@@ -85,40 +88,35 @@ class FrameWriter:
         """Like `respond`, for a message that consists of several byte strings."""
         self.sent_data = True
         self._write(frames.start(stream.stream_id))
-        self._queue(stream, parts)
+        prefix, first = PREFIX.pack(0, sum(map(len, parts))), parts[0]
+        start = (prefix + first,) if len(first) < frames.PAYLOAD_MAX else (prefix, first)
+        self._queue(stream, (*start, *parts[1:]))
         self.end(stream, frames.end(stream.stream_id, 0, "", started=True))
 
-    def send(self, stream: Stream, message: bytes, headers: bytes = b"") -> bool:
-        """Send one message on a stream, preceded by a frame with `headers` if given.
+    def room(self, stream: Stream) -> int:
+        """Return how many bytes `send` would write immediately, including the prefix of each message."""
+        return 0 if self.paused else min(self.window, stream.window_offset + self.initial_window, _IMMEDIATE_BYTES)
+
+    def send(self, stream: Stream, messages: Sequence[bytes], headers: bytes = b"") -> bool:
+        """Send messages on a stream that has no queued data, preceded by a frame with `headers` if given.
 
         Returns:
-            False if part of the message is queued. `Stream.on_sent` is then called once all of it has been sent.
+            False if some data is queued. `Stream.on_sent` is then called once all of it has been sent.
         """
         self.sent_data = True
-        size = len(message) + PREFIX_BYTES
-        window = min(self.window, stream.window_offset + self.initial_window, self.payload_max)
-        if self.paused or size > window:
+        data = b"".join([PREFIX.pack(0, len(each)) + each for each in messages])
+        if len(data) > self.room(stream):
             if headers:
                 self._write(headers)
-            self._queue(stream, [message])
+            self._queue(stream, [data])
             return not stream.unsent
-        self.window -= size
-        stream.window_offset -= size
-        start = frames.HEAD.pack(size >> 8, size & 0xFF, DATA, 0, stream.stream_id)
-        self._write(b"".join((headers, start, PREFIX.pack(0, size - PREFIX_BYTES), message)))
+        self.window -= len(data)
+        stream.window_offset -= len(data)
+        output = headers
+        for at in range(0, len(data), self.payload_max):
+            output += frames.frame(DATA, 0, stream.stream_id, data[at : at + self.payload_max])
+        self._write(output)
         return True
-
-    def send_all(self, stream: Stream, messages: Sequence[bytes], headers: bytes = b"") -> bool:
-        """Like `send`, for several small messages in one write."""
-        if len(messages) == 1:
-            return self.send(stream, messages[0], headers)
-        self.sent_data = True
-        if headers:
-            self._write(headers)
-        stream.unsent = deque([memoryview(b"".join([PREFIX.pack(0, len(each)) + each for each in messages]))])
-        self._ready[stream] = None
-        self.send_queued()
-        return not stream.unsent
 
     def end(self, stream: Stream, last_frame: bytes) -> None:
         """End a stream with this frame, after its queued data."""
@@ -232,8 +230,6 @@ class FrameWriter:
             on_sent()
 
     def _queue(self, stream: Stream, parts: Sequence[bytes]) -> None:
-        prefix, first = PREFIX.pack(0, sum(map(len, parts))), parts[0]
-        start = (prefix + first,) if len(first) < frames.PAYLOAD_MAX else (prefix, first)
-        stream.unsent = deque(memoryview(part) for part in (*start, *parts[1:]) if part)
+        stream.unsent = deque(memoryview(part) for part in parts if part)
         self._ready[stream] = None
         self.send_queued()

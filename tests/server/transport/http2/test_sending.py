@@ -130,7 +130,7 @@ def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.Monkey
         watch = client.open()
         client.exchange()
         stream = client.connection.streams[watch]
-        assert not client.connection.writer.send(stream, b"x" * 200_000, frames.start(watch))
+        assert not client.connection.writer.send(stream, [b"x" * 200_000], frames.start(watch))
     assert client.status(client.ask(b"x")) == (0, "")
 
 
