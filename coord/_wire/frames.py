@@ -147,6 +147,8 @@ def start(stream_id: int) -> bytes:
 
 def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int = 200) -> bytes:
     """Encode a response's trailers, preceded by its headers unless `started` is true."""
+    if started and not (code or text):
+        return _ANSWER_END.pack(_END_HEAD, stream_id, _ENDED_WELL)
     status = _STATUS_200 if http_status == 200 else hpack.plain(b":status", str(http_status).encode())
     block = b"" if started else _NO_TABLE + status + _CONTENT_TYPE
     block += hpack.plain(b"grpc-status", str(code).encode())

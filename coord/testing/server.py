@@ -18,7 +18,7 @@ from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
 from coord.errors import UsageError
 from coord.server.run.embedded import EmbeddedServer
-from coord.server.state.validation import is_readonly
+from coord.server.state.validation import readonly_ranges
 from coord.server.transport.handler_table import Context, Row, Table
 from coord.testing.proxy import Link, Proxy
 
@@ -261,7 +261,7 @@ class _Replies:
 
     def _respond(self, handler: Callable[..., Any], ctx: Context, request: Any) -> Any:
         response = handler(ctx, request)
-        if not self._lose_next or (isinstance(request, rpc_pb2.TxnRequest) and is_readonly(request)):
+        if not self._lose_next or (isinstance(request, rpc_pb2.TxnRequest) and readonly_ranges(request) is not None):
             return response
         self._lose_next = False
         return response.map(_connection_lost)

@@ -15,7 +15,7 @@ import pytest
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import Refused
 from coord.server.runtime.steps import finish
-from coord.server.state.validation import check_delete, check_put, check_range, check_txn, is_readonly
+from coord.server.state.validation import check_delete, check_put, check_range, check_txn, readonly_ranges
 from tests.conformance.random_requests import METHODS, Requests
 from tests.conformance.wire import Wire
 from tests.conftest import make_server
@@ -40,7 +40,7 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
             check_delete(request)
         case "txn":
             check_txn(request, 128)
-            if is_readonly(request):
+            if readonly_ranges(request) is not None:
                 return finish(machine.sm.read_txn_steps(request))
         case _:
             pass

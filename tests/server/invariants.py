@@ -4,6 +4,7 @@ import math
 from itertools import pairwise
 from typing import Any
 
+from coord.server.member.replica import Replica
 from coord.server.mvcc.index import _ENTRY, HISTORY_ITEM_LEN, KeyIndex
 from coord.server.mvcc.records import REVISION_KEY_LEN, is_tombstone
 from coord.server.runtime.invariant import invariant
@@ -91,3 +92,13 @@ def _check_subtree(tree: _Node[Any] | None) -> list[_Node[Any]]:
     invariant(tree.max_end == max_end, "the maximum end of a subtree is wrong", start=tree.start)
     invariant(tree.watchers, "a range without watchers was kept", start=tree.start)
     return nodes
+
+
+def queue_bytes(replica: Replica) -> dict[str, int]:
+    """The sizes of the queues whose limits are in `coord.server.member.proposals`."""
+    return {
+        "queued": replica._queued_bytes,
+        "in flight": replica._proposals.size,
+        "forwarded": replica._forwarded.size,
+        "unapplied": replica._committed_bytes,
+    }

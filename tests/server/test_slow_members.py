@@ -21,6 +21,7 @@ from coord.server.runtime.steps import finish
 from coord.server.server import Server
 from coord.server.state.entry_pb2 import V2Command
 from tests.server.api.test_peer_port import until
+from tests.server.invariants import queue_bytes
 from tests.server.test_three_members import put, run
 
 SHORT_LOG = ("--snapshot-count=5", "--snapshot-catchup-entries=1")
@@ -85,12 +86,12 @@ def test_forwarded_writes_are_limited(tmp_path: Path, monkeypatch: pytest.Monkey
         with patch.object(leader.member.replica.admission, "lagging", lambda: True):
             writes = [write(follower, b"k", 1000) for _ in range(10)]
             await heartbeats(follower)
-            assert 0 < leader.member.replica.queue_bytes()["forwarded"] < 3500
+            assert 0 < queue_bytes(leader.member.replica)["forwarded"] < 3500
             with pytest.raises(Refused) as refused:
                 write(follower, b"k", 1000)
             assert refused.value.status == TOO_MANY_REQUESTS
         await asyncio.gather(*writes)
-        assert not any(follower.member.replica.queue_bytes().values())
+        assert not any(queue_bytes(follower.member.replica).values())
 
     run(tmp_path, scenario, heartbeat_ms=20)
 

@@ -19,7 +19,7 @@ from coord.server.runtime.scheduler import Job
 from coord.server.runtime.steps import UNIT_BYTES, WAIT, Steps
 from coord.server.state.auth import Caller
 from coord.server.state.ranges import Parts, check_streamable, is_large, stream_parts
-from coord.server.state.validation import check_delete, check_put, check_range, check_txn, is_readonly, is_serializable
+from coord.server.state.validation import check_delete, check_put, check_range, check_txn, readonly_ranges
 from coord.server.transport.grpc_calls import is_congested, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Row, Rule
 
@@ -48,6 +48,7 @@ class KvApi:
     ) -> None:
         self._replica = replica
         self._state = replica.state
+        self._store = replica.state.store
         self._auth = replica.state.auth
         self._compaction_finished = compaction_finished
         self._max_txn_ops = max_txn_ops
@@ -80,7 +81,7 @@ class KvApi:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
         if request.range_end or self._scheduler.exhausted or is_congested(ctx.call):
-            found = self._run(ctx, self._state.range_steps(request), large=is_large(self._state.store, request))
+            found = self._run(ctx, self._state.range_steps(request), large=is_large(self._store, request))
             return b"".join(found) if isinstance(found, list) else found
         response = self._state.range(request)
         if len(response) > UNIT_BYTES:
@@ -105,7 +106,7 @@ class KvApi:
         async with per_connection(ctx.call, _range_stream_slots):
             if self._auth.enabled:
                 self._auth.check_keys(ctx.identity, request.key, request.range_end)
-            parts = stream_parts(self._state.store, request, self._state.header_field)
+            parts = stream_parts(self._store, request, self._state.header_field)
             lane = per_connection(ctx.call, _lanes)[True]
             while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
                 await stream.send(b"\n%b%b" % (varint(len(part)), part))
@@ -148,18 +149,16 @@ class KvApi:
 
     def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         self._check(lambda txn: check_txn(txn, self._max_txn_ops), request, txn=request)
-        if not is_readonly(request):
+        reads = readonly_ranges(request)
+        if reads is None:
             return self._replica.propose_for(ctx.identity, txn=request)
-        barrier = None if is_serializable(request) else self._replica.read_barrier()
-        return after(barrier, lambda: self._read_txn(ctx, request))
+        barrier = None if all(each.serializable for each in reads) else self._replica.read_barrier()
+        return after(barrier, lambda: self._read_txn(ctx, request, reads))
 
-    def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
+    def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest, reads: list[rpc_pb2.RangeRequest]) -> Any:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
-        reads = [operation.request_range for branch in (request.success, request.failure) for operation in branch]
-        large = any(each.range_end for each in request.compare) or any(
-            is_large(self._state.store, each) for each in reads
-        )
+        large = any([each.range_end for each in request.compare[:]] + [is_large(self._store, each) for each in reads])
         return self._run(ctx, self._state.read_txn_steps(request), large=large)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:

@@ -17,6 +17,7 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.server.member.replica import Replica
+from coord.server.runtime.timers import Periodic
 from coord.server.transport.grpc_calls import StreamCall, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
 from coord.server.watch.stream import WatchQuota, WatchStream
@@ -42,6 +43,7 @@ class WatchApi:
         self._hub = replica.state.watch_hub
         self._auth = replica.state.auth
         self._identify = identify
+        self._fatal = replica.fatal
         self._random = replica.environment.random
         self._interval_s = max(progress_interval_s, _INTERVAL_MIN_S)
         self._unflushed: dict[_Session, None] = {}
@@ -57,10 +59,11 @@ class WatchApi:
         Raises:
             Refused: If a request cannot be decoded.
         """
-        interval_s = self._interval_s * (1 + self._random.random() * _JITTER)
         watch_stream = self._hub.open(lambda: self._flush_soon(session), per_connection(ctx.call, WatchQuota))
         watch_stream.output = stream if isinstance(stream, StreamCall) else None
-        session: _Session = _Session(watch_stream, stream, interval_s, lambda request: self._refusal(ctx, request))
+        interval_s = self._interval_s * (1 + self._random.random() * _JITTER)
+        ticker = Periodic(asyncio.get_running_loop(), interval_s, watch_stream.tick_progress, self._fatal)
+        session: _Session = _Session(watch_stream, stream, ticker, lambda request: self._refusal(ctx, request))
         try:
             await session.run()
         finally:
@@ -93,16 +96,15 @@ class _Session:
         self,
         watch_stream: WatchStream,
         stream: CallStream,
-        interval_s: float,
+        ticker: Periodic,
         refusal: Callable[[rpc_pb2.WatchCreateRequest], str],
     ) -> None:
         self._refusal = refusal
         self._stream = stream
-        self._interval_s = interval_s
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._watch_stream = watch_stream
-        self._ticker: asyncio.TimerHandle | None = None
+        self._ticker = ticker
         self._reader: asyncio.Task[None] | None = None
 
     def flush(self) -> None:
@@ -159,20 +161,12 @@ class _Session:
             self._watch_stream.refuse(refusal)
             return
         self._watch_stream.create(request)
-        if request.progress_notify and self._ticker is None:
-            self._schedule_tick()
-
-    def _schedule_tick(self) -> None:
-        self._ticker = asyncio.get_running_loop().call_later(self._interval_s, self._tick)
-
-    def _tick(self) -> None:
-        self._watch_stream.tick_progress()
-        self._schedule_tick()
+        if request.progress_notify and not self._ticker.running:
+            self._ticker.start()
 
     def close(self) -> None:
         """Release all watchers and timers of the stream."""
-        if self._ticker is not None:
-            self._ticker.cancel()
+        self._ticker.stop()
         if self._reader is not None:
             self._reader.cancel()
         self._watch_stream.close()

@@ -6,7 +6,8 @@ from typing import Any, Final, TypeAlias
 
 from coord._wire.statuses import NOT_LEADER, Refused
 from coord.server.member import commands
-from coord.server.raft.consensus import CONF_CHANGE, Consensus, Entry
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.consensus import CONF_CHANGE, Entry
 from coord.server.runtime.steps import Steps
 from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.machine import StateMachine
@@ -23,7 +24,7 @@ class EntryApplier:
     def __init__(
         self,
         state: StateMachine,
-        consensus: Consensus,
+        consensus: RaftDriver,
         pending: Container[int],
         on_members_changed: Iterable[Callable[[], None]] = (),
     ) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.runtime.invariant import invariant
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
 
@@ -21,6 +22,8 @@ _KINDS_ADDED = {
 }
 KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for kind in kinds.split()}
 """The data version that a member needs to apply each command type; see `version.DATA_VERSION`."""
+
+_CHANGE_KINDS = {MembershipChange.REMOVE: ChangeKind.REMOVE, MembershipChange.PROMOTE: ChangeKind.ADD_VOTER}
 
 _HEADER_TAG = 3  # the header field of etcd's request: a two-byte tag and a one-byte length
 _MARGIN = 128  # a request that is this much smaller than the limit need not be measured exactly
@@ -69,11 +72,12 @@ def encode(
     return envelope.SerializeToString()
 
 
-def kind_of_change(change: MembershipChange) -> str:
-    """Return the type of a membership change for `Consensus.change`."""
+def encode_change(request_id: int, member_id: int, change: MembershipChange) -> bytes:
+    """Encode a membership change as the data of a `CONF_CHANGE` entry."""
+    kind = _CHANGE_KINDS.get(change.kind, ChangeKind.UPDATE)
     if change.kind == MembershipChange.ADD:
-        return "add learner" if change.member.isLearner else "add voter"
-    return {MembershipChange.REMOVE: "remove", MembershipChange.PROMOTE: "add voter"}.get(change.kind, "update")
+        kind = ChangeKind.ADD_LEARNER if change.member.isLearner else ChangeKind.ADD_VOTER
+    return ConfChange(kind, change.member.ID, encode(request_id, member_id, {"membership_change": change})).encode()
 
 
 def decode(data: bytes) -> Envelope:

@@ -67,7 +67,7 @@ class Flusher:
             backend: The backend to flush.
             worker: Runs the flushes.
             log_writer: The log.
-            metrics: Counts flushes and snapshots.
+            metrics: Records the duration of flushes.
             snapshot_count: Entries after which a snapshot mark is written.
             snapshot_bytes: Bytes of entries after which a snapshot mark is written.
             last_snapshot: Index of the newest snapshot mark in the log.
@@ -189,7 +189,6 @@ class Flusher:
         many_entries = index - self._last_snapshot >= self._snapshot_count
         if many_entries or self._log_writer.bytes_since_snapshot > self._snapshot_bytes:
             self._last_snapshot = index
-            self._metrics.snapshots += 1
             mark = SnapshotMetadata(index, term, self._membership())
             self._log_writer.record_snapshot(mark)
             self._on_snapshot(mark)

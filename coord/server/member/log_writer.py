@@ -81,14 +81,14 @@ class WalWriter:
 
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
         """Write and sync the batch on the worker. A failure is fatal, and `done` is never called."""
-        if not ready.must_sync and not ready.entries:
+        if not ready.must_sync:
             self._commit = ready.hard_state or self._commit
             return True
         self._metrics.batch_entries.observe(len(ready.entries))
         if ready.snapshot is not None:
             self.bytes_since_snapshot = 0
         self.bytes_since_snapshot += sum(len(entry.data) for entry in ready.entries)
-        batch = Wal.encode(ready.hard_state or self._commit, ready.entries, ready.must_sync, ready.snapshot)
+        batch = Wal.encode(ready.hard_state or self._commit, ready.entries, ready.snapshot)
         self._commit = None
 
         def write() -> None:
@@ -132,11 +132,7 @@ class WalWriter:
             self._fatal(error)
 
     async def close(self) -> None:
-        """Finish the queued writes, close the log and stop the worker.
-
-        Raises:
-            WalFailed: If a queued write failed.
-        """
+        """Finish the queued writes, close the log and stop the worker."""
         self._closing = True
         try:
             await self._worker.call(self._wal.close)

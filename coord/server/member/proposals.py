@@ -24,7 +24,8 @@ from itertools import takewhile
 from typing import Any, Final, TypeAlias
 
 from coord._wire.statuses import NOT_LEADER, Refused
-from coord.server.raft.consensus import Consensus, Entry
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.consensus import Entry
 from coord.server.raft.messages import Kind, Message
 from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import Pending
@@ -86,13 +87,6 @@ class PendingRequests(dict[int, tuple[float, Pending[Any]]]):
             if request_id in self:
                 self.pop(request_id)[1].fail(error)
 
-    def fail_all(self, error: Exception) -> None:
-        """Fail all requests."""
-        pendings = list(self.values())
-        self.clear()
-        for _, pending in pendings:
-            pending.fail(error)
-
 
 MESSAGE_BYTES: Final = 512 * 1024
 """Maximum size of a message of forwarded proposals. A larger proposal is sent by itself."""
@@ -109,7 +103,7 @@ class ProposalTracker:
         self,
         member_id: int,
         session: int,
-        consensus: Consensus,
+        consensus: RaftDriver,
         send: Callable[[Sequence[Message]], None],
         request_timeout: float,
     ) -> None:
@@ -232,7 +226,7 @@ class ForwardedProposals:
         size: Total bytes waiting for `submit`.
     """
 
-    def __init__(self, member_id: int, consensus: Consensus) -> None:
+    def __init__(self, member_id: int, consensus: RaftDriver) -> None:
         self._member_id = member_id
         self._consensus = consensus
         self._term = 0

@@ -35,16 +35,9 @@ RETAINED_ENTRIES: Final = 250_000
 RETAINED_BYTES: Final = 1 << 30
 """Limits on the entries kept for a member that is receiving a snapshot. A slower member is sent a newer snapshot."""
 
-_KINDS: Final = {
-    "add voter": ChangeKind.ADD_VOTER,
-    "add learner": ChangeKind.ADD_LEARNER,
-    "remove": ChangeKind.REMOVE,
-    "update": ChangeKind.UPDATE,
-}
-
 
 class RaftDriver(RaftNode):
-    """One member's Raft node; implements `coord.server.raft.consensus.Consensus`."""
+    """One member's Raft node; see `coord.server.raft.consensus`."""
 
     def __init__(self, settings: Settings, log: MemoryStorage, catch_up: int) -> None:
         """`catch_up` is the number of entries kept before a snapshot for slow followers."""
@@ -55,7 +48,7 @@ class RaftDriver(RaftNode):
         self._yielded_in_term = 0  # the last term in which this leader stepped down before its removal
 
     def propose(self, data: bytes, kind: int = NORMAL) -> bool:
-        """Propose an entry; see `Consensus`.
+        """Propose an entry. Return False if the proposal was dropped.
 
         A membership change that overlaps with another is rejected here. `RaftNode` would append an empty entry in its
         place, and the proposer would never get a response.
@@ -101,7 +94,7 @@ class RaftDriver(RaftNode):
         return max(active, key=lambda member: status.peers[member].match, default=0)
 
     def committed_after(self, index: int) -> list[Entry]:
-        """Return the committed entries after `index`; see `Consensus`."""
+        """Return the committed entries after `index`, which must not precede those already handed off."""
         return self._core.log.entries(index + 1, self.commit + 1, sys.maxsize)
 
     def fastest_quorum(self) -> list[int]:
@@ -109,16 +102,12 @@ class RaftDriver(RaftNode):
         voters = self._core.tracker.config.voters
         return sorted(voters - {self.id}, key=self._core.reads.last_response, reverse=True)[: len(voters) // 2]
 
-    def encode_change(self, kind: str, member: int, context: bytes) -> bytes:
-        """Encode a change of one member; see `Consensus`."""
-        return ConfChange(_KINDS[kind], member, context).encode()
-
     def change_context(self, data: bytes) -> bytes:
         """Return the context of an encoded membership change."""
         return ConfChange.decode(data).context
 
     def apply_change(self, data: bytes) -> None:
-        """Apply a committed membership change."""
+        """Apply a committed membership change. Never call this for a rejected change."""
         alone = self.status().conf if self.sole_member else None
         self.apply_conf_change(ConfChange.decode(data))
         if alone is not None and not self.sole_member:

@@ -3,7 +3,8 @@
 from collections import deque
 from collections.abc import Callable, Collection
 
-from coord.server.raft.consensus import Consensus, ReadState
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.consensus import ReadState
 
 READ_RETRY_SECONDS = 0.5
 
@@ -17,7 +18,7 @@ class ReadIndexQueue:
     Source: etcd server/etcdserver/v3_server.go linearizableReadLoop.
     """
 
-    def __init__(self, consensus: Consensus, new_token: Callable[[], int]) -> None:
+    def __init__(self, consensus: RaftDriver, new_token: Callable[[], int]) -> None:
         """`new_token` returns a number that was never used before."""
         self._consensus = consensus
         self._new_token = new_token

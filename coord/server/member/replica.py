@@ -28,9 +28,10 @@ from coord.server.member.environment import Environment
 from coord.server.member.group_commit import GroupCommit
 from coord.server.member.log_writer import LogWriter
 from coord.server.member.proposals import ForwardedProposals, PendingRequests, Proposal, ProposalTracker
+from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.reads import ReadIndexQueue
 from coord.server.peers.identity import MemberIdentity
-from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, Ready
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Entry, Ready
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.pending import Chained, Pending, after
@@ -81,7 +82,7 @@ class Replica:
     def __init__(
         self,
         identity: MemberIdentity,
-        consensus: Consensus,
+        consensus: RaftDriver,
         state: StateMachine,
         log_writer: LogWriter,
         admission: Admission,
@@ -179,15 +180,6 @@ class Replica:
         """True while applying or flushing is so far behind that no more entries may enter the log."""
         return self._committed_bytes > proposals.UNAPPLIED_BYTES or self.admission.lagging()
 
-    def queue_bytes(self) -> dict[str, int]:
-        """The sizes of the queues whose limits are in `coord.server.member.proposals`."""
-        return {
-            "queued": self._queued_bytes,
-            "in flight": self._proposals.size,
-            "forwarded": self._forwarded.size,
-            "unapplied": self._committed_bytes,
-        }
-
     def new_id(self) -> int:
         """Return an ID that is unique among the cluster's requests and leases. For a lease, clear the top bit."""
         return self._ids.next()
@@ -231,8 +223,7 @@ class Replica:
         """
         self._admit({"membership_change": change})
         request_id = self._ids.next()
-        context = commands.encode(request_id, self.identity.member_id, {"membership_change": change})
-        data = self._consensus.encode_change(commands.kind_of_change(change), change.member.ID, context)
+        data = commands.encode_change(request_id, self.identity.member_id, change)
         return self._enqueue(request_id, CONF_CHANGE, data)
 
     def _enqueue(self, request_id: int, kind: int, data: bytes) -> Pending[Any]:
@@ -635,7 +626,7 @@ class Replica:
         results, self._results = self._results, []
         for pending, _, _ in results:
             pending.fail(error)
-        self._pending.fail_all(error)
+        self._pending.fail(list(self._pending), error)
 
     def fail_pending(self) -> None:
         """Fail all pending requests."""

@@ -51,11 +51,7 @@ class KeyIndex:
         else:
             create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
             version += 1
-            history = self.history.get(key)
-            if history is None:
-                self.history[key] = bytearray(old[:HISTORY_ITEM_LEN])
-            else:
-                history += old[:HISTORY_ITEM_LEN]
+            self._append_history(key, old[:HISTORY_ITEM_LEN])
         entry = self.live[key] = _pack_entry(main, b"_", sub, b"\0", create, version)
         return create, version, entry[:REVISION_KEY_LEN]
 
@@ -66,11 +62,7 @@ class KeyIndex:
             invariant(False, "deleted a key that is not live", key=key)
         assert old is not None
         tombstone = _pack_tombstone_key(main, b"_", sub, TOMBSTONE)
-        history = self.history.get(key)
-        if history is None:
-            history = self.history[key] = bytearray()
-        history += old[:HISTORY_ITEM_LEN]
-        history += tombstone
+        self._append_history(key, old[:HISTORY_ITEM_LEN] + tombstone)
         self.keys.remove(key)
         self._deleted.add(key)
         return tombstone
@@ -201,8 +193,6 @@ class KeyIndex:
         """Build the sorted key lists once all records are loaded."""
         self.keys = SortedList(self.live)
         self._deleted = SortedList(key for key in self.history if key not in self.live)
-
-    # --- self test
 
 
 def _backend_key(revision: bytes | bytearray) -> bytes:

@@ -62,7 +62,7 @@ def is_tombstone(revision: bytes) -> bool:
 def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
     """Return an encoded `mvccpb.KeyValue`.
 
-    Encoding by hand takes 0.3 µs, versus 0.7 µs to build and serialize a message. Each put encodes its record once;
+    Encoding by hand is faster than building and serializing a message. Each put encodes its record once;
     range responses, watch events and previous values reuse the stored bytes.
 
     Fields are written in ascending order and zero values are omitted. HashKV depends on this encoding.
@@ -71,18 +71,9 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
     """
     mod_bytes = varint(mod)
     create_bytes = mod_bytes if create == mod else varint(create)
+    record = b"\n%b%b\x10%b\x18%b %b" % (varint(len(key)), key, create_bytes, mod_bytes, varint(version))
     if value:
-        record = b"\n%b%b\x10%b\x18%b %b*%b%b" % (
-            varint(len(key)),
-            key,
-            create_bytes,
-            mod_bytes,
-            varint(version),
-            varint(len(value)),
-            value,
-        )
-    else:
-        record = b"\n%b%b\x10%b\x18%b %b" % (varint(len(key)), key, create_bytes, mod_bytes, varint(version))
+        record = b"%b*%b%b" % (record, varint(len(value)), value)
     return b"%b0%b" % (record, varint(lease)) if lease else record
 
 

@@ -12,7 +12,6 @@ The store knows nothing about requests, lease expiry, Raft or time.
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import count, islice
@@ -56,6 +55,19 @@ revision."""
 Listener = Callable[[int, list[Change]], None]
 
 
+class _Pin:
+    """Registers a read for the duration of a block. `contextlib.contextmanager` is too slow for small reads."""
+
+    def __init__(self, pins: dict[_Pin, int], revision: int) -> None:
+        self._pins, self._revision = pins, revision
+
+    def __enter__(self) -> None:
+        self._pins[self] = self._revision
+
+    def __exit__(self, *_: object) -> None:
+        del self._pins[self]
+
+
 class Store:
     """All keys at every revision since the last compaction.
 
@@ -76,7 +88,7 @@ class Store:
         # Revision keys dropped from the index but still in the backend, oldest first for each key. The store owns them
         # rather than the compaction task, so they are still deleted if that task is cancelled and restarted.
         self._pending_deletes: deque[bytes] = deque()
-        self._pins: dict[int, int] = {}  # compact revision -> number of active reads that started at it
+        self._pins: dict[_Pin, int] = {}  # the compact revision at which each active read started
 
     def listen(self, listener: Listener) -> None:
         """Call `listener(revision, changes)` after each non-empty commit."""
@@ -200,21 +212,13 @@ class Store:
         if revision < self.compact_revision:
             raise Refused(COMPACTED)
 
-    @contextlib.contextmanager
-    def pinned(self) -> Iterator[None]:
-        """Pin the currently readable data against later compactions, for reads that span many steps."""
-        revision = self.compact_revision
-        self._pins[revision] = self._pins.get(revision, 0) + 1
-        try:
-            yield
-        finally:
-            self._pins[revision] -= 1
-            if not self._pins[revision]:
-                del self._pins[revision]
+    def pinned(self) -> _Pin:
+        """Pin the currently readable data against later compactions, for a `with` block that spans many steps."""
+        return _Pin(self._pins, self.compact_revision)
 
     def is_pinned_below(self, revision: int) -> bool:
         """Return True if an active read needs data that a compaction at `revision` would remove."""
-        return any(pin < revision for pin in self._pins)
+        return any(pin < revision for pin in self._pins.values())
 
     # --- compaction; `compact_steps` calls these methods
 

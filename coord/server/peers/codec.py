@@ -59,7 +59,7 @@ def decode_message(payload: bytes) -> Message:
         wire.commit,
         wire.reject,
         wire.hint,
-        [Entry(each.term, each.index, each.kind, each.data) for each in wire.entries],
+        [Entry(each.term, each.index, each.kind, each.data) for each in wire.entries[:]],
         _mark(wire.snapshot) if wire.HasField("snapshot") else None,
         wire.context,
     )

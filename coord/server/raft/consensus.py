@@ -8,7 +8,7 @@ For each batch, the replica must:
 2. Send `messages_after_sync` once the batch is persisted. `messages` may be sent in parallel with the disk write.
 3. Apply `committed` in order. These entries are already on the local disk. Applying them may overlap with later
    batches, subject to step 4.
-4. Call `advance` before taking the next batch, and after calling `apply_change` for the configuration changes in
+4. Call `advance` before taking the next batch, and after calling `apply_conf_change` for the configuration changes in
    `committed`.
 
 A leader counts its own log, and a candidate its own vote, only after `advance`, so commits and elections never depend
@@ -19,10 +19,9 @@ Source: etcd-io/raft doc.go and node.go. The implementation is `coord.server.raf
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any
 
 NORMAL = 0
 CONF_CHANGE = 1
@@ -115,84 +114,3 @@ class Ready:
     snapshot: SnapshotMetadata | None = None
     must_sync: bool = False
     soft_state: SoftState | None = None
-
-
-class Consensus(Protocol):
-    """A member's consensus core: single-threaded, with no clock, disk or network access."""
-
-    @property
-    def leader(self) -> int:
-        """The leader's member ID, or 0 if unknown."""
-        ...
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def commit(self) -> int: ...
-
-    def tick(self) -> None:
-        """Advance the logical clock by one tick."""
-        ...
-
-    def propose(self, data: bytes, kind: int = NORMAL) -> bool:
-        """Propose an entry. Return False if the proposal was dropped.
-
-        A configuration change is dropped while another one is in progress.
-        """
-        ...
-
-    def encode_change(self, kind: str, member: int, context: bytes) -> bytes:
-        """Encode a configuration change as the data of a `CONF_CHANGE` entry.
-
-        Args:
-            kind: "add voter", "add learner", "remove" or "update".
-            member: The ID of the member to change.
-            context: Additional data for the state machine.
-        """
-        ...
-
-    def change_context(self, data: bytes) -> bytes:
-        """Return the context of an encoded configuration change; empty if it has none."""
-        ...
-
-    def defer_changes(self, deferred: bool) -> None:
-        """Report whether any committed membership changes are waiting for `apply_change`."""
-        ...
-
-    def apply_change(self, data: bytes) -> None:
-        """Apply a committed configuration change. Call before `advance`, and never for a rejected change."""
-        ...
-
-    def read_index(self, token: bytes) -> bool:
-        """Request a read state for `token`. Return False if the request was dropped because there is no leader."""
-        ...
-
-    def local_read_index(self) -> int:
-        """Return the index at which a read is linearizable without contacting other members, or -1.
-
-        Only the leader of a single-voter cluster has such an index.
-        """
-        ...
-
-    def committed_after(self, index: int) -> list[Entry]:
-        """Return the committed entries after `index`, which must not precede those already handed off."""
-        ...
-
-    def step(self, message: Any) -> None:
-        """Process a message from another member."""
-        ...
-
-    def has_ready(self) -> bool: ...
-
-    def ready(self) -> Ready:
-        """Return the next batch. `advance` must have been called for the previous one."""
-        ...
-
-    def take_messages(self) -> Sequence[Any]:
-        """Drain the messages that can be sent immediately, even while the current batch is being written."""
-        ...
-
-    def advance(self) -> None:
-        """Signal that the current batch has been persisted and sent, and its committed entries handed off."""
-        ...

@@ -52,8 +52,9 @@ def broadcast(core: Core) -> None:
 
 def send_entries(core: Core, member: int, progress: Progress) -> None:
     """Send a follower as many entries as its window allows, or just the commit index if it has them all."""
-    send_append(core, member, progress, allow_empty=progress.lacks_commit(core.log.committed))
-    while send_append(core, member, progress, allow_empty=False):
+    if progress.lacks_commit(core.log.committed):
+        send_append(core, member, progress, allow_empty=True)
+    while progress.next <= core.log.last_index and send_append(core, member, progress, allow_empty=False):
         pass
 
 

@@ -31,15 +31,6 @@ class Histogram:
         self.count += 1
         self.total += value
 
-    def quantile(self, share: float) -> float:
-        """Return the upper bound of the bucket that holds the `share` quantile; infinity for the last bucket."""
-        left = share * self.count
-        for bound, count in zip(self.bounds, self.counts, strict=False):
-            left -= count
-            if left <= 0:
-                return bound
-        return float("inf")
-
 
 def _seconds() -> Histogram:
     return Histogram(_SECONDS)
@@ -87,7 +78,6 @@ class Metrics:
     failed: int = 0
     timed_out: int = 0
     slow_applies: int = 0
-    snapshots: int = 0
     leases_expired: int = 0
     leader_changes: int = 0
     appends_received: int = 0

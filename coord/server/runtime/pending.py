@@ -68,21 +68,7 @@ class Pending(Generic[T]):
 
     def map(self, change: Callable[[T], U]) -> Pending[U]:
         """Return a `Pending` for `change(result)`. It fails if this one fails or `change` raises an exception."""
-        changed: Pending[U] = Pending()
-
-        def deliver(pending: Pending[T]) -> None:
-            if pending.error is not None:
-                changed.fail(pending.error)
-                return
-            try:
-                value = change(pending.result())
-            except Exception as error:  # noqa: BLE001 - it is delivered to the caller who awaits `changed`
-                changed.fail(error)
-                return
-            changed.resolve(value)
-
-        self.on_done(deliver)
-        return changed
+        return Chained(self, lambda: change(self.result()))
 
     def cancel(self) -> None:
         """Cancel the work if possible, because the result is no longer needed. Proposals are not cancelled."""
@@ -127,7 +113,7 @@ class Chained(Pending[Any]):
             return
         try:
             self._second = self._start()
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - it is delivered to the listeners
             self.fail(error)
             return
         if isinstance(self._second, Pending):

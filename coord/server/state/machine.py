@@ -224,7 +224,7 @@ class StateMachine:
         return parts
 
     def read_txn_steps(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse]:
-        """Run a read-only transaction at the revision current at the first step; see `validation.is_readonly`.
+        """Run a read-only transaction at the revision current at the first step; see `readonly_ranges`.
 
         Raises:
             Refused: If a requested revision is compacted or in the future, or the response would be too large.

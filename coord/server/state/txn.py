@@ -50,7 +50,7 @@ def _drop_reads(message: Any, field: str) -> None:
             message.request_range.count_only = True
         case "txn":
             request = getattr(message, field)
-            for operation in (*request.success, *request.failure):
+            for operation in request.success[:] + request.failure[:]:
                 _drop_reads(operation, str(operation.WhichOneof("request")))
         case _:
             pass
@@ -104,7 +104,8 @@ class Transaction:
         path = yield from self._choose_path(request)
         for operation in _flatten(path) if path.nested else path.operations:
             self._check(operation)
-            yield 1
+            if path.nested:  # otherwise there are few, and each yield passes through several generators
+                yield 1
         response = pb.TxnResponse()
         yield from self._execute(path, response)
         return response if self._bytes_left >= 0 else None
@@ -129,14 +130,14 @@ class Transaction:
     # --- phase 1: comparisons
 
     def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
-        succeeded = True
-        for compare in request.compare:
+        succeeded, compares = True, request.compare[:]  # see `coord.server.state.validation` for the copies
+        for compare in compares:
             succeeded = succeeded and (yield from self._holds(compare))
-        path = _Path(succeeded, request.success if succeeded else request.failure, [])
+        path = _Path(succeeded, (request.success if succeeded else request.failure)[:], [])
         for operation in path.operations:
             if operation.HasField("request_txn"):
                 path.nested.append((yield from self._choose_path(operation.request_txn)))
-                yield 1
+        yield 1 + len(compares) + len(path.operations)
         return path
 
     def _holds(self, compare: pb.Compare) -> Steps[bool]:
@@ -149,11 +150,14 @@ class Transaction:
             return _satisfies(compare.result, 0, 0)
         position, field = _COMPARED[compare.target]
         operand, result, complete = getattr(compare, field), compare.result, field in ("value", "lease")
-        any_key = False
-        for units, found in ranges.scan(self._store, compare.key, compare.range_end, self._revision):
+        store, any_key = self._store, False
+        if not (complete or compare.range_end) and self._revision == store.read_revision:  # the usual case
+            current = store.index.metadata(compare.key)[position - 1] if compare.key in store.index.live else 0
+            return _satisfies(result, current, operand)
+        for units, found in ranges.scan(store, compare.key, compare.range_end, self._revision):
             yield units
             for key, stored in found:
-                cost, record = ranges.describe(self._store, key, stored, complete=complete)
+                cost, record = ranges.describe(store, key, stored, complete=complete)
                 yield cost
                 if not _satisfies(result, record[position], operand):
                     return False

@@ -166,7 +166,7 @@ class LmdbBackend:
     @property
     def size_in_use(self) -> int:
         """Bytes in pages that contain records. The rest of `size` can be reused."""
-        return min(self._sizes.in_use + self.pending_bytes, self.size)
+        return min(self._sizes.in_use, self._sizes.allocated) + self.pending_bytes
 
     def begin_flush(self) -> FlushJob | None:
         """Return a job that flushes the sealed changes, for a worker to `run()`.

@@ -133,7 +133,7 @@ class _Call(Stream):
     Implements `coord.server.transport.handler_table.Call`.
     """
 
-    __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_started")
+    __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_pending", "_started")
 
     def __init__(
         self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
@@ -145,6 +145,7 @@ class _Call(Stream):
         self._started = perf_counter()
         self._buffer = bytearray()  # received but not yet passed to the handler
         self._consumed = 0  # bytes not yet credited to the stream window
+        self._pending: Any = None  # the result of a handler that has no task
         connection.streams[stream_id] = self
 
     @property
@@ -202,14 +203,8 @@ class _Call(Stream):
 class UnaryCall(_Call):
     """A call with one request and one response."""
 
-    __slots__ = ("_pending",)
+    __slots__ = ()
     deferrable = True
-
-    def __init__(
-        self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
-    ) -> None:
-        super().__init__(method, connection, stream_id, headers)
-        self._pending: Any = None
 
     def data_received(self, data: bytes) -> None:
         """Buffer the request, and handle it when it is complete."""
@@ -435,12 +430,11 @@ class StreamCall(_StreamingCall):
 class BatchedCall(_StreamingCall):
     """A stream whose batched handler runs in the read callback. Requests that arrive during a batch form the next."""
 
-    __slots__ = ("_context", "_pending", "_requests")
+    __slots__ = ("_context", "_requests")
 
     def _start(self, context: Context) -> None:
         self._context: Context | None = context  # None once the call has ended
         self._requests: list[Any] = []
-        self._pending: Pending[list[bytes]] | None = None
         context.on_end(self._interrupted)
         try:
             if (waiting := self._method.table.stream_opened(self._method.row, context)) is not None:

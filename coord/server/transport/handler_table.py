@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -48,7 +48,7 @@ class RowMetrics:
     """Per-method counters."""
 
     started: int = 0
-    codes: Counter[int] = field(default_factory=Counter)
+    codes: defaultdict[int, int] = field(default_factory=lambda: defaultdict(int))  # faster than a Counter
     seconds: Histogram = field(default_factory=lambda: Histogram(_LATENCY_BUCKETS_S))
 
 
@@ -124,7 +124,7 @@ class Table:
         self.learner = learner
         self.slow_seconds = slow_seconds
         self.serving = True
-        self.client_versions: Counter[str] = Counter()
+        self.client_versions: defaultdict[str, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, so that simulations repeat
 
     def __iter__(self) -> Iterator[Row]:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -131,6 +132,19 @@ def test_a_transaction_of_reads_needs_none_either() -> None:
         answer = await bench.call(methods.KV_TXN, request)
         assert answer.responses[0].response_range.kvs[0].value == b"v"
         assert bench.replica.applied == before
+
+    run(scenario)
+
+
+def test_a_transaction_skips_the_read_barrier_only_if_all_reads_are_serializable() -> None:
+    async def scenario(bench: Bench) -> None:
+        local, strict = (pb.RequestOp(request_range=pb.RangeRequest(key=b"k", serializable=s)) for s in (True, False))
+        with mock.patch.object(bench.replica, "read_barrier", return_value=None) as barrier:
+            await bench.call(methods.KV_TXN, pb.TxnRequest())
+            await bench.call(methods.KV_TXN, pb.TxnRequest(success=[local]))
+            assert not barrier.called
+            await bench.call(methods.KV_TXN, pb.TxnRequest(success=[local], failure=[strict]))
+            assert barrier.called
 
     run(scenario)
 

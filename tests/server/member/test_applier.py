@@ -12,7 +12,8 @@ from coord._wire.auth_pb2 import Permission
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, PERMISSION_DENIED_STATUS, Status
 from coord.server.member import commands
 from coord.server.member.applier import EntryApplier
-from coord.server.raft.consensus import NORMAL, Consensus, Entry
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.consensus import NORMAL, Entry
 from coord.server.runtime.steps import finish
 from coord.server.state.entry_pb2 import Envelope
 from tests.server.member.test_replica import IDENTITY, Bench, run, turn
@@ -31,7 +32,7 @@ class Member:
         for key in (b"a", b"b", b"c", b"d"):
             self.machine.put(key, BIG)
         self.machine.compact(3)
-        self._applier = EntryApplier(self.machine.sm, cast(Consensus, None), pending_ids)
+        self._applier = EntryApplier(self.machine.sm, cast(RaftDriver, None), pending_ids)
 
     def do(self, user: str = "", **body: Any) -> tuple[Any, Status | None]:
         outcome = self._applier.begin(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user)))

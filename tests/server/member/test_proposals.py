@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, cast
 
 from coord.server.member.proposals import MESSAGE_BYTES, ForwardedProposals, ProposalTracker, _ReceivedNumbers
-from coord.server.raft.consensus import NORMAL, Consensus
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.consensus import NORMAL
 from coord.server.raft.messages import Message
 
 OWN, OTHER = 1, 2
@@ -33,12 +34,12 @@ class FakeConsensus:
 def make(leader: int, term: int = 3) -> tuple[ProposalTracker, Any, list[Message]]:
     consensus = FakeConsensus(leader, term)
     sent: list[Message] = []
-    return ProposalTracker(OWN, SESSION, cast(Consensus, consensus), sent.extend, TIMEOUT), consensus, sent
+    return ProposalTracker(OWN, SESSION, cast(RaftDriver, consensus), sent.extend, TIMEOUT), consensus, sent
 
 
 def make_leader(term: int = 3) -> tuple[ForwardedProposals, Any]:
     consensus = FakeConsensus(OTHER, term)
-    return ForwardedProposals(OTHER, cast(Consensus, consensus)), consensus
+    return ForwardedProposals(OTHER, cast(RaftDriver, consensus)), consensus
 
 
 def numbers(message: Message) -> list[int]:

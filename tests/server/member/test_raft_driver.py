@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
+from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Role, SnapshotMetadata
 from coord.server.raft.messages import Kind, Message
 from coord.server.storage.wal.format import Metadata
@@ -80,7 +81,7 @@ def test_a_single_member_truncates_applied_entries() -> None:
 
 def join(raft: RaftDriver) -> list[Message]:
     """Add a learner with an empty log; return the messages sent to it after its first responses."""
-    assert raft.propose(raft.encode_change("add learner", 8, b""), CONF_CHANGE)
+    assert raft.propose(ConfChange(ChangeKind.ADD_LEARNER, 8).encode(), CONF_CHANGE)
     sent: list[Message] = []
     while raft.has_ready():
         ready = raft.ready()
@@ -127,7 +128,7 @@ def test_a_leader_transfers_leadership_before_its_removal() -> None:
         process_all(raft)
         raft.step(Message(kind, 7, 8, 2))
     process_all(raft)
-    removal = raft.encode_change("remove", 7, b"")
+    removal = ConfChange(ChangeKind.REMOVE, 7).encode()
     answer = Message(Kind.APP_RESP, 7, 8, 2, index=2)
     raft.step(answer)
     process_all(raft)
@@ -140,7 +141,7 @@ def test_a_leader_transfers_leadership_before_its_removal() -> None:
 
 def test_a_member_does_not_campaign_before_a_membership_change_is_applied() -> None:
     raft = single_leader(SINGLE)
-    raft.propose(raft.encode_change("add learner", 8, b""), CONF_CHANGE)
+    raft.propose(ConfChange(ChangeKind.ADD_LEARNER, 8).encode(), CONF_CHANGE)
     change = raft.ready().entries
     recovered = Recovered(
         Metadata(1, 7), HardState(2, 7, 3), SnapshotMetadata(1, 1, SINGLE), [Entry(2, 2, NORMAL, b""), *change]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from itertools import count
 from typing import Any, cast
 
+from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.reads import READ_RETRY_SECONDS, ReadIndexQueue
-from coord.server.raft.consensus import Consensus, ReadState
+from coord.server.raft.consensus import ReadState
 
 
 class FakeConsensus:
@@ -29,7 +30,7 @@ class FakeConsensus:
 def make() -> tuple[ReadIndexQueue, Any]:
     consensus = FakeConsensus()
     numbers = count(100)
-    return ReadIndexQueue(cast(Consensus, consensus), lambda: next(numbers)), consensus
+    return ReadIndexQueue(cast(RaftDriver, consensus), lambda: next(numbers)), consensus
 
 
 def test_a_single_member_sends_no_request() -> None:

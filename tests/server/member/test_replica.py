@@ -16,6 +16,7 @@ from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.peers.identity import MemberIdentity
+from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.metrics import Metrics
@@ -196,10 +197,10 @@ def test_a_membership_change_waits_its_turn_and_no_other_is_accepted_meanwhile()
         await turn()
         bench.log_writer.sync()
         assert not changed.done
-        assert not bench.consensus.propose(bench.consensus.encode_change("add learner", 8, b""), CONF_CHANGE)
+        assert not bench.consensus.propose(ConfChange(ChangeKind.ADD_LEARNER, 8).encode(), CONF_CHANGE)
         await changed
         assert bench.consensus.status().conf.learners == (7,)
-        assert bench.consensus.propose(bench.consensus.encode_change("add learner", 8, b""), CONF_CHANGE)
+        assert bench.consensus.propose(ConfChange(ChangeKind.ADD_LEARNER, 8).encode(), CONF_CHANGE)
 
     run(check)
 

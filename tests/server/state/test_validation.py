@@ -10,7 +10,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import TOO_MANY_OPS
 from coord.server.member import commands
 from coord.server.state.key_ranges import KeyRanges
-from coord.server.state.validation import MAX_TXN_DEPTH, check_txn, is_readonly, is_serializable
+from coord.server.state.validation import MAX_TXN_DEPTH, check_txn, readonly_ranges
 from tests.server.state.machine import op_delete, op_put, op_range, op_txn, refusal
 
 
@@ -37,14 +37,12 @@ def test_merged_intervals_contain_the_same_keys(seed):
 
 
 def test_read_only_transactions():
-    assert is_readonly(txn())
-    assert is_readonly(txn([op_range(b"k")], [op_range(b"k")]))
-    assert not is_readonly(txn([op_range(b"k")], [op_put(b"k")]))
-    assert not is_readonly(txn([op_delete(b"k")]))
-    assert not is_readonly(txn([op_txn([op_range(b"k")])]))
-    assert is_serializable(txn())
-    assert is_serializable(txn([op_range(b"k", serializable=True)]))
-    assert not is_serializable(txn([op_range(b"k", serializable=True)], [op_range(b"k")]))
+    first, second = op_range(b"a"), op_range(b"b")
+    assert readonly_ranges(txn()) == []
+    assert readonly_ranges(txn([first], [second])) == [first.request_range, second.request_range]
+    assert readonly_ranges(txn([op_range(b"k")], [op_put(b"k")])) is None
+    assert readonly_ranges(txn([op_delete(b"k")])) is None
+    assert readonly_ranges(txn([op_txn([op_range(b"k")])])) is None
 
 
 def test_the_deepest_transaction_can_be_read_from_the_log() -> None:

@@ -190,26 +190,6 @@ def test_a_large_batch_takes_its_space_before_it_is_written(tmp_path: Path) -> N
         wal.write(Wal.encode(None, [entry(1, data=b"y" * 20000)]))
 
 
-def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> None:
-    files = LossyFiles()
-    wal = new_log(files, tmp_path)
-    wal.write(Wal.encode(HardState(1, 1, 0), [entry(1), entry(2)]))
-    wal.write(Wal.encode(HardState(1, 1, 1), []))
-    wal.write(Wal.encode(HardState(1, 1, 2), []))
-    assert files.unsynced() == 0, "no write was needed"
-    wal.write(Wal.encode(None, [entry(3)]))
-    _, recovered = open_log(files.crash(), tmp_path)
-    assert recovered.hard_state == HardState(1, 1, 2)
-
-
-def test_a_deferred_hard_state_is_written_at_close(tmp_path: Path) -> None:
-    wal = new_log(RealFiles(), tmp_path)
-    wal.write(Wal.encode(HardState(1, 1, 0), [entry(1)]))
-    wal.write(Wal.encode(HardState(1, 1, 1), []))
-    wal.close()
-    assert open_log(RealFiles(), tmp_path)[1].hard_state == HardState(1, 1, 1)
-
-
 def test_a_changed_term_or_vote_is_always_synced(tmp_path: Path) -> None:
     files = LossyFiles()
     wal = new_log(files, tmp_path)

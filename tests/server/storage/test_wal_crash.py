@@ -350,7 +350,7 @@ class _Run:
         self.term += 1
         state = HardState(self.term, source.randrange(4), self.model.hard_state.commit)
         self.model.hard_state = state
-        self.wal.write(Wal.encode(state, [], must_sync=True))
+        self.wal.write(Wal.encode(state, []))
 
     def mark(self, source: random.Random) -> None:
         index = source.randint(self.model.mark.index, max(self.model.mark.index, self.model.hard_state.commit))

@@ -15,7 +15,7 @@ from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
 from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
-from coord.server.transport.grpc_calls import _TOO_SLOW, StreamCall
+from coord.server.transport.grpc_calls import _TOO_SLOW, BatchedCall, StreamCall
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Row, Table
 from coord.server.transport.http2 import connection as http2
@@ -39,7 +39,7 @@ class Bench(Client):
     """A client of a server with one handler, on the running loop."""
 
     def __init__(self, method: Any, handler: Any, **network: Any) -> None:
-        self.table = Table([Row(method, handler)])
+        self.table = Table([Row(method, handler, batched=method is methods.LEASE_KEEP_ALIVE)])
         self.path = method.path
         self.broken: list[BaseException] = []
         self.server = GrpcServer(
@@ -498,3 +498,86 @@ def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
             gc.enable()
 
     play(methods.WATCH, _echo, what)
+
+
+# Batched calls
+
+
+def _renewal(lease: int) -> rpc_pb2.LeaseKeepAliveRequest:
+    return rpc_pb2.LeaseKeepAliveRequest(ID=lease)
+
+
+def _renewed(requests: list[Any]) -> list[bytes]:
+    return [rpc_pb2.LeaseKeepAliveResponse(ID=each.ID).SerializeToString() for each in requests]
+
+
+def _renewed_ids(bench: Bench, call: int) -> list[int]:
+    return [each.ID for each in bench.answers(call, rpc_pb2.LeaseKeepAliveResponse)]
+
+
+def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
+    async def what(bench: Bench) -> None:
+        call = bench.call(_renewal(1))
+        assert _renewed_ids(bench, call) == [1]
+        await bench.turn()
+        assert bench.status(call) == (statuses.OK, "")
+        assert bench.codes == {statuses.OK: 1}
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+
+
+def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
+    first: Pending[list[bytes]] = Pending()
+    batches: list[list[int]] = []
+
+    def handler(ctx: Context, requests: list[Any]) -> Any:
+        batches.append([each.ID for each in requests])
+        return _renewed(requests[:2]) if first.done else first
+
+    async def what(bench: Bench) -> None:
+        call = bench.begin(*map(_renewal, (1, 2, 3, 4)))
+        first.resolve(_renewed([_renewal(1)]))
+        await bench.turn()
+        assert batches == [[1], [2, 3, 4], [4]]
+        assert _renewed_ids(bench, call) == [1, 2, 3, 4]
+
+    play(methods.LEASE_KEEP_ALIVE, handler, what)
+
+
+@pytest.mark.parametrize("code", [statuses.CANCELLED, statuses.STOPPED.code, statuses.DEADLINE_EXCEEDED])
+def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -> None:
+    cancelled: list[bool] = []
+
+    class Batch(Pending[Any]):
+        def cancel(self) -> None:
+            cancelled.append(True)
+            self.fail(asyncio.CancelledError())
+
+    async def what(bench: Bench) -> None:
+        gc.collect()
+        gc.disable()
+        try:
+            timeout = "1n" if code == statuses.DEADLINE_EXCEEDED else "9H"
+            call = bench.begin(_renewal(1), more=[("grpc-timeout", timeout)])
+            if code == statuses.CANCELLED:
+                bench.h2.reset_stream(call)
+            elif code == statuses.STOPPED.code:
+                bench.table.end_streams(statuses.STOPPED)
+            await bench.turn()
+            assert not alive(BatchedCall)
+        finally:
+            gc.enable()
+        assert (cancelled, bench.codes, bench.broken) == ([True], {code: 1}, [])
+        assert code == statuses.CANCELLED or (bench.status(call) or (0, ""))[0] == code
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch(), what)
+
+
+def test_a_batched_call_is_checked_when_it_opens() -> None:
+    async def what(bench: Bench) -> None:
+        bench.table.serving = False
+        call = bench.begin()
+        assert bench.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
+        assert not bench.connection.streams
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)

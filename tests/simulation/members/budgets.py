@@ -20,6 +20,7 @@ import lmdb
 from coord.server.local_member import Member
 from coord.server.member.bootstrap import LogSizes
 from coord.server.storage.lmdb_backend import LmdbBackend
+from tests.server.invariants import queue_bytes
 from tests.simulation.members.loop import Violation, World
 
 KB: Final = 1024
@@ -67,7 +68,7 @@ QUEUE_BYTES: Final = {
 def check_turn(member: Member, records: int) -> None:
     if records > RECORDS_PER_TURN:
         raise Violation(f"one turn of the loop handled {records} records")
-    sizes = member.replica.queue_bytes()
+    sizes = queue_bytes(member.replica)
     sizes["unflushed"] = cast(LmdbBackend, member.backend).pending_bytes
     for name, size in sizes.items():
         if size > QUEUE_BYTES[name]:

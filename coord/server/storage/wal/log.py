@@ -50,7 +50,6 @@ class WriteBatch:
     mark: SnapshotMetadata | None
     first_index: int  # 0 without entries
     last_index: int
-    must_sync: bool
 
 
 class Wal:
@@ -73,7 +72,6 @@ class Wal:
         self._hard_state = HardState()
         self._mark = SnapshotMetadata(0, 0)
         self._last_index = 0
-        self._deferred: list[bytes] = []  # records that need no sync; written with the next batch
         self._failure: str | None = None
 
     @classmethod
@@ -172,16 +170,9 @@ class Wal:
 
     @staticmethod
     def encode(
-        hard_state: HardState | None,
-        entries: Sequence[Entry],
-        must_sync: bool | None = None,
-        mark: SnapshotMetadata | None = None,
+        hard_state: HardState | None, entries: Sequence[Entry], mark: SnapshotMetadata | None = None
     ) -> WriteBatch:
-        """Encode the records for one write. If `mark` is given, it precedes the entries.
-
-        A batch with no entries and no mark, such as a commit index update, is deferred until the next batch unless
-        `must_sync` is true.
-        """
+        """Encode the records for one write. If `mark` is given, it precedes the entries."""
         records: list[bytes] = []
         first = last = 0
         if mark is not None:
@@ -192,9 +183,7 @@ class Wal:
             encode_entries(entries, records)
         if hard_state is not None:
             records.append(encode_hard_state(hard_state))
-        if not must_sync:
-            must_sync = bool(entries) or mark is not None
-        return WriteBatch(records, hard_state, mark, first, last, must_sync)
+        return WriteBatch(records, hard_state, mark, first, last)
 
     def write(self, batch: WriteBatch) -> None:
         """Persist `batch`. Its entries replace all existing entries from its first index onwards.
@@ -203,13 +192,8 @@ class Wal:
             WalFailed: If the disk failed. The batch may or may not be durable, and the process must exit.
         """
         self._check_usable()
-        if not batch.must_sync and not self._changes_term_or_vote(batch.hard_state):
-            if batch.hard_state is not None:
-                self._deferred, self._hard_state = batch.records, batch.hard_state
-            return
         mark, last = self._check_order(batch)
-        self._append(self._deferred + batch.records if self._deferred else batch.records, batch.first_index)
-        self._deferred = []
+        self._append(batch.records, batch.first_index)
         self._mark, self._last_index = mark, last
         if batch.hard_state is not None:
             self._hard_state = batch.hard_state
@@ -255,25 +239,11 @@ class Wal:
             raise self._fail("preallocating space", error) from error
 
     def close(self) -> None:
-        """Write the deferred records and close the files.
-
-        Raises:
-            WalFailed: If the records could not be written.
-        """
-        try:
-            if self._deferred and self._failure is None and self._file is not None:
-                self._append(self._deferred, 0)
-                self._deferred = []
-        finally:
-            if self._file is not None:
-                self._file.close()
-                self._file = None
-            self._allocator.close()
-
-    def _changes_term_or_vote(self, state: HardState | None) -> bool:
-        """Return True if `state` has a new term or vote. A member that loses either may vote twice."""
-        before = self._hard_state
-        return state is not None and (state.term, state.vote) != (before.term, before.vote)
+        """Close the files."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+        self._allocator.close()
 
     def _check_order(self, batch: WriteBatch) -> tuple[SnapshotMetadata, int]:
         """Return the mark and last index after `batch`, which must be contiguous with the log."""

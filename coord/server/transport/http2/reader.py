@@ -96,6 +96,9 @@ class FrameReader:
             payload = data[begin:end]
             if self._header_block is not None and kind != frames.CONTINUATION:
                 raise ProtocolError(frames.PROTOCOL_ERROR, "expected a CONTINUATION frame")
+            if kind == frames.HEADERS and flags == END_HEADERS and stream_id & ID_MASK:  # the usual start of a call
+                self._request(stream_id & ID_MASK, payload, flags)
+                continue
             if kind != frames.DATA:
                 self._control_frame(kind, flags, stream_id & ID_MASK, payload)
                 continue

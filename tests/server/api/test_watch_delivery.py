@@ -1,0 +1,68 @@
+"""Watch events on a gRPC connection: written directly if the client keeps up, and by the stream's task otherwise."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import h2.settings
+
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord.server.watch.stream import QUEUE_RESPONSES
+from tests.server.api.test_handlers import Bench, run
+from tests.server.transport import test_grpc_calls
+
+Client = test_grpc_calls.Bench
+CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
+
+
+def play(scenario: Callable[[Bench, Client], Awaitable[None]]) -> None:
+    run(lambda bench: scenario(bench, Client(methods.WATCH, bench.table.rows[methods.WATCH.path].handler)))
+
+
+def revisions(client: Client, call: int) -> list[int]:
+    client.exchange()
+    return [event.kv.mod_revision for each in client.answers(call, pb.WatchResponse) for event in each.events]
+
+
+def test_events_are_written_before_the_put_is_acknowledged() -> None:
+    async def scenario(bench: Bench, client: Client) -> None:
+        call = client.begin(CREATE)
+        await client.turn()
+        assert await bench.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
+
+    play(scenario)
+
+
+def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue() -> None:
+    async def scenario(bench: Bench, client: Client) -> None:
+        call = client.begin(*[CREATE] * 3 * QUEUE_RESPONSES)
+        await client.turn(20)
+        written = bench.replica.propose(put=pb.PutRequest(key=b"k"))
+        assert await written.map(lambda _: bench.state.watch_hub.statistics()["slow_watchers"]) == 0
+        assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
+
+    play(scenario)
+
+
+def test_a_client_that_stops_reading_gets_every_event_in_order_later() -> None:
+    async def scenario(bench: Bench, client: Client) -> None:
+        def set_window(size: int) -> None:
+            client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
+            client.exchange()
+
+        call = client.begin(CREATE)
+        await client.turn()
+        await bench.put(b"k")
+        set_window(100)
+        for _ in range(2 * QUEUE_RESPONSES):
+            await bench.put(b"k")
+        hub = bench.state.watch_hub
+        assert (hub.statistics()["pending_responses"], hub.statistics()["slow_watchers"]) == (QUEUE_RESPONSES, 1)
+        set_window(60_000)
+        await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
+        await client.turn(20)
+        assert revisions(client, call) == list(range(2, bench.state.revision + 1))
+
+    play(scenario)
