@@ -16,7 +16,7 @@ from coord.recipes.registry.instance import Instance
 def check_locks(graph: LockGraph, complete: bool) -> Iterator[Finding]:
     """Report each deadlock."""
     for cycle in graph.cycles():
-        advice = "Stop one of these processes. To prevent this, acquire the locks together with coord.locks()."
+        advice = "Stop one of these processes. To prevent this, acquire the locks together with `coord.locks()`."
         yield Finding("error", "deadlock", "lock", cycle[0].name, "deadlock: " + "; ".join(map(str, cycle)), advice)
     if not complete:
         message = (

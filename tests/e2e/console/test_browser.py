@@ -193,6 +193,25 @@ def test_twenty_visible_tabs_stay_live(sample, visit):
     until(lambda: page.evaluate(count, "seen by all") == 20, "all tabs show the event")
 
 
+def test_the_tail_can_be_filtered_and_paused_with_the_keyboard(sample, visit):
+    url, client = sample
+    page = visit(url, "")
+    page.keyboard.press("7")
+    page.wait_for_url("**/tail")
+    page.keyboard.press("/")
+    page.keyboard.insert_text("typed/")
+    expect(page.get_by_text("Nothing matches the filter")).to_be_visible()
+    page.locator("main").press("p")
+    expect(page.locator("#status")).to_have_text("Paused")
+    until(lambda: not page.evaluate("refreshing"), "the last refresh has ended")
+    client.put("typed/key")
+    until(lambda: "typed/key" in page.request.get(page.url).text(), "the console has the event")
+    assert not page.evaluate("poll(), refreshing")
+    expect(page.locator("tbody a")).to_have_count(0)
+    page.keyboard.press("p")
+    expect(page.locator("tbody a")).to_have_text(["typed/key"])
+
+
 def test_another_local_server_does_not_receive_the_cookie(sample, visit):
     class Thief(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

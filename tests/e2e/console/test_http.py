@@ -4,8 +4,11 @@ import html
 import logging
 import re
 import shlex
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from queue import SimpleQueue
 from typing import Any
 
 import httpx2
@@ -15,12 +18,13 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 import coord
+from coord.cli.ui import _open_browser
 from coord.console import Console
 from coord.console.commands import connection_options
 from coord.types import Access
 from tests.cli.test_main import run
 from tests.e2e.console.support import HTML, PAGES, add_dead_job, contend, hostile_data, sample_data, serve
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
 
@@ -114,6 +118,79 @@ def test_a_rollback_does_not_overwrite_a_change_that_was_not_shown(store):
         config.update_stored({"a": "3"})
         assert browser.post("actions/rollback", data=form).status_code == 409
     assert config.stored().texts == {"a": "3"}
+
+
+def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
+    def follow(page: str, pattern: str) -> str:
+        return loaded(browser, html.unescape(re.findall(f'"/ops/({pattern}[^"]*)"', page)[0]))
+
+    def restock() -> None:
+        with store.lock("warehouse"):
+            restocked.set()
+
+    restocked = threading.Event()
+    contend(store, store.lease.grant(600).id, "warehouse", "stocktake", 1)
+    store.every("50ms", name="restock").start(restock)
+    with mounted(store) as browser:
+        overview = until(lambda: "may be stuck" in (page := loaded(browser, "")) and page, "the job is reported")
+        assert "overrun" in loaded(browser, "queues")
+        job = until(lambda: "is waiting for" in (page := follow(overview, r"job\?")) and page, "its lock is known")
+        dialog = follow(follow(job, r"lock\?"), "actions/revoke")
+        assert not restocked.is_set()
+        browser.post("actions/revoke", data=hidden_fields(dialog)).raise_for_status()
+    assert restocked.wait(PATIENCE)
+
+
+def test_the_actions_of_queues_jobs_and_services(store):
+    def confirm(action: str, **fields: str) -> None:
+        form = hidden_fields(loaded(browser, f"actions/{action}"))
+        browser.post(f"actions/{action}", data=form | fields).raise_for_status()
+
+    mail, job = store.queue("mail"), store.periodic_job("backup")
+    add_dead_job(store, "mail", "dead", "reason")
+    mail.put("waiting")
+    with mounted(store) as browser:
+        for verb in ("pause", "resume"):
+            confirm(f"{verb}-queue?name=mail")
+            confirm(f"{verb}-job?name=backup")
+            assert mail.paused == job.status().paused == (verb == "pause")
+        confirm("run-job?name=backup")
+        assert job.status().run_requested
+        confirm("purge?name=mail&dead=1")
+        assert (mail.depth().dead, mail.depth().queued) == (0, 1)
+        confirm("purge?name=mail")
+        assert not mail.depth().queued
+        confirm("drain?name=orders", reason="migration", duration="1h")
+        assert [(each.instance, bool(each.until)) for each in store.drains("orders").list()] == [(None, True)]
+
+
+def test_pages_show_the_sample_data(store):
+    def shows(path: str, texts: list[str]) -> object:
+        return re.search(".*".join(texts), loaded(browser, path), re.DOTALL)
+
+    expected = {
+        "services": ["3 up", "1 drained", "checkout-7", "lost", "catalog-9", "deregistered"],
+        "service?name=checkout": ["kernel update", "version=2.4.1"],
+        "locks": ["deadlocked", "scheduler", "election"],
+        "lock?name=ledger": ["worker-2 · pid 977", "waiter 1", "worker-1", "waiter 2", "web-3"],
+        "queue?name=mail": ["the mailbox is full", "receipt for order 1043"],
+        "job?name=backup": ["every 1 h", "done"],
+        "config?name=/shop/": ["sam on laptop", "discount = 0", "discount = 15", "deploy on ci-3"],
+        "keys?key=/shop/db/host": ["db-2", "db-1"],
+        "cluster": ["leader<", "worker-1 · pid 4121"],
+    }
+    with sample_data(store), mounted(store) as browser:
+        for path, texts in expected.items():
+            until(partial(shows, path, texts), f"{path} shows {texts}")
+
+
+def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tmp_path):
+    opened: SimpleQueue[str] = SimpleQueue()
+    monkeypatch.setattr("webbrowser.open", opened.put)
+    _open_browser("http://127.0.0.1:1/hidden/?token=hidden", tmp_path)
+    (page,) = tmp_path.iterdir()
+    assert opened.get(timeout=PATIENCE) == page.as_uri()
+    assert "/hidden/?token=hidden" in page.read_text()
 
 
 def test_hostile_data_is_escaped_and_breaks_no_page(store):
