@@ -9,7 +9,9 @@ from coord._client import address, calls
 from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection import retry
-from coord._client.connection.connection import AsyncConnection
+from coord._client.connection.connection import AsyncConnection, StreamEnded
+from coord._client.http2.dialing import TIMED_OUT
+from coord._client.http2.exchange import Broken
 from coord._client.server_address import ServerAddress
 from coord._core import clock
 from coord._core.durations import Timeout, timeout_seconds
@@ -49,11 +51,15 @@ class AsyncCaller:
         self._server.check_process()
         deadline, _ = retry.limits(timeout, self._timeout, clock.now())
         opened = await self._connection.open_stream(
-            method, request, deadline=deadline, until=deadline, endpoint=self.endpoint(endpoint)
+            method, request, deadline=deadline, endpoint=self.endpoint(endpoint)
         )
         try:
-            async for message in opened:
-                yield message
+            while deadline is None or clock.now() < deadline:
+                if (message := await opened.receive(deadline)) is not None:
+                    yield message
+            opened.attempts.give_up(Broken(TIMED_OUT), clock.now())
+        except StreamEnded:
+            return
         finally:
             opened.cancel()
 
@@ -67,11 +73,11 @@ class AsyncCaller:
 
     def endpoint(self, url: str | None) -> Endpoint:
         """Return the endpoint for a URL, or the one in use. A configured endpoint keeps its TLS setting."""
-        core = self._connection.core
+        endpoints = self._connection.core.endpoints
         if url is None:
-            return core.choose()
+            return endpoints.choose(clock.now())
         parsed = address.parse(url).endpoints[0]
-        return next((known for known in core.endpoints if known.address == parsed.address), parsed)
+        return next((known for known in endpoints.all if known.address == parsed.address), parsed)
 
     async def leader(self, timeout: Timeout) -> Endpoint:
         """Return the leader's endpoint.

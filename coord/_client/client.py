@@ -107,7 +107,7 @@ class ClientBase:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The known endpoints."""
-        return tuple(endpoint.address for endpoint in self._core.endpoints)
+        return tuple(endpoint.address for endpoint in self._core.settings.endpoints)
 
     @property
     def health(self) -> Health:

@@ -21,7 +21,7 @@ from coord._client.connection import endpoints, history
 from coord._client.connection.history import History, Mark
 from coord._client.connection.state import Core
 from coord._client.http2 import transport_threads
-from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_threads import Pool
 from coord._client.leases import thread as keeper_thread
 from coord._client.leases.thread import KeeperThread
@@ -90,17 +90,16 @@ def test_a_loss_during_its_own_report_is_reported_once() -> None:
 
 def test_an_endpoint_that_fails_while_it_is_being_chosen() -> None:
     for interrupt in everywhere(endpoints):
-        made = Core(Settings((A, B)), None)
-        made.choose()
+        made = Core(Settings((A, B)), None).endpoints
+        made.choose(0.0)
         chosen: list[Endpoint | None] = []
 
-        def choose(made: Core = made, chosen: list[Endpoint | None] = chosen) -> None:
-            with made._lock:
-                chosen.append(made._endpoints.choose(0.0))
+        def choose(made: endpoints.Endpoints = made, chosen: list[Endpoint | None] = chosen) -> None:
+            chosen.append(made.choose(0.0))
 
-        def fail(made: Core = made) -> None:
+        def fail(made: endpoints.Endpoints = made) -> None:
             for endpoint in (A, B):
-                made.endpoint_failed(endpoint)
+                made.failed(endpoint, 0.0)
 
         interrupt.during(choose, fail)
         assert chosen[0] in (A, B)
@@ -159,14 +158,14 @@ def test_a_renewal_that_is_interrupted_by_another_or_by_the_close(responding: An
         made = Pool(responding.endpoint)
 
         def renew(made: Pool = made) -> None:
-            with contextlib.suppress(*(Broken, ClientClosed) if closes else ()):
+            with contextlib.suppress(*(Broken, ClosedError) if closes else ()):
                 for _ in range(2):  # the second reuses the first one's stream
-                    assert made.call_on_stream(methods.LEASE_KEEP_ALIVE.path, b"", now() + 20, None) == b"renewed"
+                    assert made.call_on_stream(methods.LEASE_KEEP_ALIVE.path, b"", now() + 20, ()) == b"renewed"
 
         interrupt.during(renew, made.close if closes else renew)
-        assert not (closes and interrupt.happened and made._open_connectors())
+        assert not (closes and interrupt.happened and made._open_connections())
         made.close()
-        assert not made._open_connectors()
+        assert not made._open_connections()
 
 
 def test_a_login_during_another(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -165,9 +165,9 @@ def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, kind: 
 
 def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, kind: str, server: ServerProcess) -> None:
     """The two servers are not a cluster, so a lost history shows that the second one was contacted."""
-    with any_client(kind, own_server.endpoint) as f:
+    with any_client(kind, f"{own_server.endpoint},{server.endpoint}") as f:
+        f.client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
         f.do(f.client.get("a"))
-        f.client._core.replace_endpoints([*f.client._core.endpoints, *address.parse(server.endpoint).endpoints])
         with frozen(own_server), pytest.raises(HistoryLost):
             f.do(f.client.get("a", timeout=4))
 
@@ -247,7 +247,7 @@ def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytes
 
         thread = threading.Thread(target=read, daemon=True)
         thread.start()
-        while f.client._core._endpoints._rests[f.client._core.endpoints[0]].failures == 0:
+        while f.client._core.endpoints._rests[f.client._core.endpoints.all[0]].failures == 0:
             pass
         f.client.close()
         thread.join(20)
@@ -258,7 +258,7 @@ async def closed_between_attempts(address: str) -> asyncio.Task[object]:
     """A call is waiting to retry a dead server when its client is closed."""
     client = AsyncClient(address, timeout=None)
     task: asyncio.Task[object] = asyncio.create_task(client.get("a"))
-    while client._core._endpoints._rests[client._core.endpoints[0]].failures == 0:  # noqa: ASYNC110 - no event tells
+    while client._core.endpoints._rests[client._core.endpoints.all[0]].failures == 0:  # noqa: ASYNC110 - no event tells
         await asyncio.sleep(0)
     await client.close()
     return task

@@ -83,13 +83,13 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
     connection = Connection(Settings((Endpoint("127.0.0.1:1"),)))
     parents = connection._pool(Endpoint("127.0.0.1:1"))
     found: list[object] = []
-    reset_after_fork = Core.reset_after_fork
+    reset = Core.reset
 
     def watched(core: Core) -> None:
-        reset_after_fork(core)
+        reset(core)
         found.extend(connection._pools.values())
 
-    monkeypatch.setattr(Core, "reset_after_fork", watched)
+    monkeypatch.setattr(Core, "reset", watched)
     monkeypatch.setattr(fork, "generation", fork.generation + 1)
     connection.close()
     assert found == []

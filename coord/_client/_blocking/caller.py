@@ -12,6 +12,9 @@ from coord._client.address import Endpoint
 from coord._client.caller import MIN_TIMEOUT, T
 from coord._client.calls import Call
 from coord._client.connection import retry
+from coord._client.connection.connection import StreamEnded
+from coord._client.http2.dialing import TIMED_OUT
+from coord._client.http2.exchange import Broken
 from coord._client.server_address import ServerAddress
 from coord._core import clock
 from coord._core.durations import Timeout, timeout_seconds
@@ -44,12 +47,14 @@ class Caller:
         """Iterate over a server stream. It is not resumed if the connection breaks."""
         self._server.check_process()
         deadline, _ = retry.limits(timeout, self._timeout, clock.now())
-        opened = self._connection.open_stream(
-            method, request, deadline=deadline, until=deadline, endpoint=self.endpoint(endpoint)
-        )
+        opened = self._connection.open_stream(method, request, deadline=deadline, endpoint=self.endpoint(endpoint))
         try:
-            for message in opened:
-                yield message
+            while deadline is None or clock.now() < deadline:
+                if (message := opened.receive(deadline)) is not None:
+                    yield message
+            opened.attempts.give_up(Broken(TIMED_OUT), clock.now())
+        except StreamEnded:
+            return
         finally:
             opened.cancel()
 
@@ -63,11 +68,11 @@ class Caller:
 
     def endpoint(self, url: str | None) -> Endpoint:
         """Return the endpoint for a URL, or the one in use. A configured endpoint keeps its TLS setting."""
-        core = self._connection.core
+        endpoints = self._connection.core.endpoints
         if url is None:
-            return core.choose()
+            return endpoints.choose(clock.now())
         parsed = address.parse(url).endpoints[0]
-        return next((known for known in core.endpoints if known.address == parsed.address), parsed)
+        return next((known for known in endpoints.all if known.address == parsed.address), parsed)
 
     def leader(self, timeout: Timeout) -> Endpoint:
         """Return the leader's endpoint.

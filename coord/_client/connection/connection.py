@@ -7,36 +7,59 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeVar
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NoReturn, TypeVar
+
+from google.protobuf.message import DecodeError
 
 from coord._client.address import Endpoint
 from coord._client.calls import Call, no_result
 from coord._client.connection.history import History
-from coord._client.connection.retry import Failure
-from coord._client.connection.state import (
-    Core,
-    Failed,
-    Pending,
-    StreamEnded,
-    TryAgain,
-    no_answer,
-    read_response,
-    requested_delay,
-)
-from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
+from coord._client.connection.retry import Attempts
+from coord._client.connection.state import Core
+from coord._client.http2 import dialing
+from coord._client.http2.dialing import IDLE_SECONDS, TIMED_OUT, Metadata
+from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
 from coord._client.http2.transport_threads import Pool
 from coord._client.settings import Settings
 from coord._core import events, fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
-from coord._wire import methods, status
+from coord._wire import methods, status, statuses
 from coord._wire.methods import Method
-from coord._wire.statuses import AUTH_FAILED, UNAVAILABLE, Status
-from coord.errors import ClosedError, CoordError, UsageError
+from coord._wire.statuses import Status
+from coord.errors import ClosedError, UsageError
 
 T = TypeVar("T")
+
+CONNECT_SHARE: Final = 1 / 3
+"""Share of a call's remaining time for connecting to one of several endpoints. Nothing has been sent at that point, so
+even writes can fail over."""
+
+READ_SHARE: Final = 1 / 2
+"""Share for the response to a read. A write waits for its full deadline, because giving up earlier would needlessly
+leave its outcome unknown."""
+
+
+def _parse(method: Method, answer: bytes | Status) -> Any:
+    """Parse a response message.
+
+    Raises:
+        Broken: If the server returned an error status or an unparsable message.
+    """
+    if isinstance(answer, Status):
+        raise Broken(answer)
+    try:
+        return method.response.FromString(answer)
+    except DecodeError as error:
+        raise Broken(Status(statuses.INTERNAL, "Exception deserializing response")) from error
+
+
+class StreamEnded(Exception):
+    """The server has finished sending responses on a stream."""
 
 
 class _AsyncOwner:
@@ -57,11 +80,11 @@ class _AsyncOwner:
         if self._loop is not None:
             raise UsageError("this client is bound to another event loop; create one client for each asyncio.run()")
         if self.core.generation != fork.generation:  # created by the parent process and never used there
-            self.core.reset_after_fork()
+            self.core.reset()
         self._loop = loop
 
 
-class _Owner:
+class _Owner(ABC):
     """Sockets belong to the process that opened them: a forked child opens its own."""
 
     core: Core
@@ -69,8 +92,9 @@ class _Owner:
     _new_lock = staticmethod(threading.RLock)  # a signal handler may make a call during its thread's login
     _owner_ended = False
 
+    @abstractmethod
     def _reset(self) -> None:
-        raise AssertionError("defined by the subclass")
+        """Discard all pools and locks."""
 
     def _check_owner(self) -> None:
         if self.core.generation == fork.generation:
@@ -81,7 +105,7 @@ class _Owner:
             for pool in tuple(self._pools.values()):
                 pool.close()
             self._reset()
-            self.core.reset_after_fork()  # set last: this publishes the state to other threads
+            self.core.reset()  # set last: this publishes the state to other threads
 
 
 class AsyncConnection(_AsyncOwner):
@@ -102,6 +126,7 @@ class AsyncConnection(_AsyncOwner):
         unreachable: Callable[[float | None], Awaitable[None]] | None = None,
     ) -> None:
         self.core = Core(settings, history)
+        self.history = self.core.history
         self._unreachable = unreachable
         self._reset()
 
@@ -110,14 +135,6 @@ class AsyncConnection(_AsyncOwner):
         self._pauses: set[AsyncMailbox] = set()
         self._login_lock = self._new_lock()
         self._revive_lock = async_mutex()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.core.describe()}>"
-
-    @property
-    def history(self) -> History:
-        """The cluster state observed so far."""
-        return self.core.history
 
     async def unary(
         self, call: Call[T], *, deadline: float | None, once: bool = False, endpoint: Endpoint | None = None
@@ -140,20 +157,22 @@ class AsyncConnection(_AsyncOwner):
             UsageError: If the connection is bound to another event loop.
         """
         self._check_owner()
-        pending = self.core.begin(call, deadline, once=once, pinned=endpoint)
+        attempts = self.core.begin(call, deadline, once=once, pinned=endpoint)
+        error: BaseException | None = None
         try:
-            try:
-                # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
-                result = call.read(await self._attempt(pending))
-            except TryAgain as failed:
-                result = await self._try_again(pending, failed.delay)
-        except BaseException as error:
-            if events.listeners:
-                pending.emit_end(error)
+            while True:
+                try:
+                    return call.read(await self._attempt(attempts))
+                except Broken as failure:
+                    await self._before_retry(attempts, failure)
+        except BaseException as raised:
+            error = raised
             raise
-        if events.listeners:
-            pending.emit_end(None)
-        return result
+        finally:
+            if events.listeners:
+                seconds = now() - attempts.started
+                events.emit(events.CallEnded(call.method.name, attempts.endpoint.address, seconds, error))
+            del error  # its traceback references this frame
 
     async def open_stream(
         self,
@@ -161,8 +180,7 @@ class AsyncConnection(_AsyncOwner):
         request: Any = None,
         *,
         deadline: float | None = None,
-        until: float | None = None,
-        metadata: tuple[tuple[str, str], ...] = (),
+        metadata: Metadata = (),
         endpoint: Endpoint | None = None,
         waker: AsyncWaker | None = None,
     ) -> AsyncStream:
@@ -172,7 +190,6 @@ class AsyncConnection(_AsyncOwner):
             method: The entry in the method table.
             request: The request of a server stream, or None for a bidirectional stream.
             deadline: Deadline for connecting and logging in.
-            until: Deadline for the whole stream, or None for no limit.
             metadata: Sent in addition to the token.
             endpoint: Use only this endpoint.
             waker: Posting to it interrupts `AsyncStream.receive`.
@@ -181,29 +198,18 @@ class AsyncConnection(_AsyncOwner):
             CoordError: If connecting or logging in timed out.
         """
         self._check_owner()
-        call: Call[Any] = Call(method, request, no_result)
-        pending = self.core.begin(call, deadline, once=True, pinned=endpoint)
-        chosen = self.core.choose(pending)
-        pool = self._pools.get(chosen) or self._pool(chosen)
+        attempts = self.core.begin(Call(method, request, no_result), deadline, once=True, pinned=endpoint)
+        pool = self._pool(attempts.endpoint)
+        message = None if request is None else request.SerializeToString()
         try:
             if not pool.ready:
-                await self._connect(pool, pending)
-            token = None if self.core.anonymous else await self._token(pool, pending)
-            opened = await pool.stream(
-                method.path,
-                None if request is None else request.SerializeToString(),
-                deadline=self.core.connect_until(pending, pool.endpoint),
-                until=until,
-                metadata=(*metadata, *(token or ())),
-                waker=waker,
-            )
-        except Failed as failed:
-            raise self.core.ended(pending, failed.failure) from failed.failure.cause
-        except Broken as broken:
-            raise self.core.ended(pending, no_answer(broken, pool.endpoint).failure) from broken
-        except ClientClosed as error:
-            raise ClosedError("the client was closed during the call") from error
-        return AsyncStream(self, method, opened, pool, pending.login_generation)
+                await self._connect(pool, attempts)
+            metadata += await self._token(pool, attempts)
+            opened = await pool.stream(method.path, message, self.core.until(attempts, CONNECT_SHARE), metadata, waker)
+        except Broken as failure:
+            self.core.report(attempts, failure)
+            attempts.give_up(failure, now())
+        return AsyncStream(self.core, attempts, opened, pool)
 
     async def close(self) -> None:
         """Fail all calls and streams with `ClosedError`. Idempotent.
@@ -219,143 +225,135 @@ class AsyncConnection(_AsyncOwner):
         for pool in tuple(self._pools.values()):
             pool.close()
 
-    async def _try_again(self, pending: Pending, delay: float) -> Any:
-        """Retry the call, starting after `delay` seconds, and return its result."""
-        import tenacity  # deferred: it imports Tornado if that is installed
-
-        await self._pause(delay)
-        async for attempt in tenacity.AsyncRetrying(
-            retry=tenacity.retry_if_exception_type(TryAgain),
-            wait=requested_delay,
-            sleep=lambda seconds: self._pause(seconds),  # noqa: PLW0108  # a method would become a program
-            reraise=True,
-        ):
-            with attempt:
-                return pending.call.read(await self._attempt(pending))
-        raise AssertionError("tenacity raises the last error")
-
-    async def _attempt(self, pending: Pending) -> Any:
+    async def _attempt(self, attempts: Attempts) -> Any:
         """Send the request once and return the response message.
 
         Raises:
-            TryAgain: If another attempt may succeed.
+            Broken: If there is none.
+        """
+        core, call = self.core, attempts.call
+        pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
+        if not pool.ready or now() - pool.used > IDLE_SECONDS:
+            await self._connect(pool, attempts)
+        metadata = call.metadata if core.login.user is None else call.metadata + await self._token(pool, attempts)
+        until = attempts.deadline if call.write else core.until(attempts, READ_SHARE)
+        response = await self._exchange(pool, call.method, call.request, until, metadata)
+        pool.used = now()
+        if not pool.ready:
+            core.worked(pool)
+        core.answered(attempts, response)
+        return response
+
+    async def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+        """Wait until the next attempt is due, and choose its endpoint.
+
+        Raises:
             CoordError: If the call has failed.
         """
-        endpoint = pending.endpoint = self.core.choose(pending)
-        pool = self._pools.get(endpoint) or self._pool(endpoint)
-        call = pending.call
-        try:
-            if not pool.ready or now() - pool.used > IDLE_SECONDS:
-                await self._connect(pool, pending)
-            token = None if self.core.anonymous else await self._token(pool, pending)
-            if call.metadata:
-                token = (*call.metadata, *(token or ()))
-            until = pending.deadline if call.write else self.core.answer_until(pending, endpoint)
-            response = await self._exchange(pool, call.method, call.request, until, token)
-        except Failed as failed:
-            failure = failed.failure
-        except ClientClosed as error:  # nothing was sent
-            raise ClosedError("the client was closed during the call") from error
-        else:
-            pool.used = now()
-            if not pool.ready:
-                self._worked(pool)
-            self.core.answered(pending, response)
-            return response
-        retry = self.core.failed(pending, failure)
+        delay = self.core.failed(attempts, failure)
         if events.listeners:
-            events.emit(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
-        if not failure.reached:
-            await self.revive(pending.deadline)
-        raise TryAgain(retry.delay) from failure.cause
+            events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
+        if not (failure.sent and status.row(failure.status).reached):
+            await self.revive(attempts.deadline)
+        await self._pause(delay)
+        if not attempts.pinned:
+            attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
 
     def _pool(self, endpoint: Endpoint) -> AsyncPool:
-        self.core.check_open()
-        pool = self._pools.setdefault(endpoint, AsyncPool(endpoint, self.core.settings.tls))
+        pool = self._pools.get(endpoint) or self._pools.setdefault(
+            endpoint, AsyncPool(endpoint, self.core.settings.tls)
+        )
         if self.core.closed:
             pool.close()  # close() may not have seen it
         return pool
 
-    async def _connect(self, pool: AsyncPool, pending: Pending) -> None:
-        """Connect before sending anything, with a shorter timeout that leaves time to try other endpoints.
+    async def _connect(self, pool: AsyncPool, attempts: Attempts) -> None:
+        """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Failed: If connecting fails.
-            ClientClosed: If the client was closed.
+            Broken: If it does not.
         """
-        try:
-            await pool.connect(self.core.connect_until(pending, pool.endpoint))
-        except Broken as broken:
-            raise no_answer(broken, pool.endpoint) from broken
-        self._worked(pool)
+        until = self.core.until(attempts, CONNECT_SHARE)
+        if not await pool.connect(until):
+            try:
+                answer = await pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until), ())
+            except Broken as failure:
+                pool.drop_idle()
+                raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
+            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != status.NOT_TAKEN:
+                raise Broken(status.unreached(answer.text), sent=False)  # from a proxy that cannot reach the server
+        self.core.worked(pool)
 
     async def _exchange(self, pool: AsyncPool, method: Method, request: Any, until: float | None, token: Any) -> Any:
+        ask = pool.call_on_stream if method.kind is methods.Kind.BIDI else pool.call
+        message = request.SerializeToString()
         try:
-            ask = pool.call_on_stream if method.kind is methods.Kind.BIDI else pool.call
-            answer = await ask(method.path, request.SerializeToString(), until, token)
-        except Broken as broken:
-            self._distrust(pool, broken)
-            raise no_answer(broken, pool.endpoint) from broken
-        if isinstance(answer, Status) and answer.code == UNAVAILABLE:
+            answer = await ask(method.path, message, until, token)
+            if answer is status.NOT_TAKEN:  # the server closed the connection first, for example at a request limit
+                answer = await ask(method.path, message, until, token)
+        except Broken as failure:
+            pool.ready = False
+            if failure.status is not TIMED_OUT:
+                pool.drop_idle()
+            raise
+        if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE:
             pool.ready = False  # The status may come from a proxy, so check the server before the next call.
-        return read_response(method, answer, pool.endpoint)
+        return _parse(method, answer)
 
-    def _worked(self, pool: AsyncPool) -> None:
-        pool.used = now()
-        if not pool.ready:
-            pool.ready = True
-            self.core.worked(pool.endpoint)
-
-    def _distrust(self, pool: AsyncPool, broken: Broken) -> None:
-        """A pooled connection broke, so check the others before reusing them."""
-        pool.ready = False
-        if broken.status is not TIMED_OUT:
-            pool.drop_idle()
-
-    async def _token(self, pool: AsyncPool, pending: Pending) -> Any:
+    async def _token(self, pool: AsyncPool, attempts: Attempts) -> Metadata:
+        """Return the user's token, after fetching it if necessary. Concurrent callers share one login."""
         login = self.core.login
         if login.needed(now()):
-            await self._login(pool, pending)
-        pending.login_generation = login.generation
+            left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
+            if not await async_acquire_lock(self._login_lock, left):
+                raise Broken(status.CONNECT_TIMED_OUT, sent=False)
+            try:
+                if login.needed(now()):
+                    await self._login(pool, self.core.until(attempts, CONNECT_SHARE))
+            finally:
+                self._login_lock.release()
+        attempts.login_generation = login.generation
         return login.metadata
 
-    async def _login(self, pool: AsyncPool, pending: Pending) -> None:
-        """Fetch a token. Concurrent callers share one login."""
-        login = self.core.login
-        left = None if pending.deadline is None else max(pending.deadline - now(), 0.0)
-        if not await async_acquire_lock(self._login_lock, left):
-            raise Failed(Failure(status.CONNECT_TIMED_OUT, pool.endpoint, sent=False))
-        try:
-            if not login.needed(now()):
-                return
-            until = self.core.connect_until(pending, pool.endpoint)  # the call itself has not been sent yet
-            is_fixed = isinstance(login.password, str | None)
-            passwords = login.read_passwords() if is_fixed else await async_in_thread(login.read_passwords)
-            for password in passwords:
-                request = methods.AUTHENTICATE.request(name=login.user or "", password=password)
-                try:
-                    response = await self._exchange(pool, methods.AUTHENTICATE, request, until, None)
-                except Failed as failed:
-                    if password == passwords[-1] or failed.failure.status.text != AUTH_FAILED.text:
-                        self.core.login_failed(failed.failure)
-                        return
-                else:
-                    self.core.logged_in(response.token, password)
-                    return
-        finally:
-            self._login_lock.release()
+    async def _login(self, pool: AsyncPool, until: float | None) -> None:
+        """Fetch a token, or find out that authentication is disabled.
 
-    async def revive(self, deadline: float | None) -> bool:
-        """Start an unreachable server if a callback is configured. Return whether it was started.
+        Raises:
+            Broken: If another attempt may succeed. The call itself was not sent.
+            CoordError: If the credentials are wrong.
+        """
+        login = self.core.login
+        is_fixed = isinstance(login.password, str | None)
+        passwords = login.read_passwords() if is_fixed else await async_in_thread(login.read_passwords)
+        for password in passwords:
+            request = methods.AUTHENTICATE.request(name=login.user, password=password)
+            try:
+                response = await self._exchange(pool, methods.AUTHENTICATE, request, until, ())
+            except Broken as failure:
+                if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
+                    continue
+                if status.row(failure.status).again:
+                    failure.sent = False
+                    raise
+                if failure.status.text != statuses.AUTH_NOT_ENABLED.text:
+                    facts = {"endpoint": pool.endpoint.address, "user": login.user}
+                    raise status.error(failure.status, write=False, **facts) from failure.__cause__
+                login.not_enabled()
+            else:
+                login.last_password = password
+                login.accepted(response.token, now(), time.time())
+            return
+
+    async def revive(self, deadline: float | None) -> None:
+        """Start an unreachable server if a callback is configured.
 
         Raises:
             CoordError: If it could not be started.
         """
         if self._unreachable is None or not await async_acquire_lock(self._revive_lock, 0):
-            return False
+            return
         try:
             await self._unreachable(None if deadline is None else max(deadline - now(), 0.0))
-            return True
         finally:
             self._revive_lock.release()
 
@@ -376,17 +374,12 @@ class AsyncStream:
     """An open stream.
 
     Attributes:
-        endpoint: The endpoint it is connected to.
-        login_generation: Identifies the token with which it was opened.
+        attempts: Its endpoint, and the token with which it was opened.
     """
 
-    def __init__(
-        self, connection: AsyncConnection, method: Method, raw: AsyncRawStream, pool: AsyncPool, login_generation: int
-    ) -> None:
-        self.endpoint = pool.endpoint
-        self.login_generation = login_generation
-        self._connection = connection
-        self._method = method
+    def __init__(self, core: Core, attempts: Attempts, raw: AsyncRawStream, pool: AsyncPool) -> None:
+        self.attempts = attempts
+        self._core = core
         self._raw = raw
         self._pool = pool
 
@@ -398,8 +391,8 @@ class AsyncStream:
         """
         try:
             self._raw.send(message.SerializeToString())
-        except Broken as broken:
-            raise self._broke(broken) from broken
+        except Broken as failure:
+            self._fail(failure, broken_connection=True)
 
     async def receive(self, until: float | None = None) -> Any:
         """Return the next response, or None if `until` passes or the waker is posted first.
@@ -408,42 +401,28 @@ class AsyncStream:
             StreamEnded: If there are no more responses.
             CoordError: If the stream broke.
         """
+        answer = None
         try:
             answer = await self._raw.receive(until)
             if answer is None:
                 return None
             if isinstance(answer, Status) and not answer.code:
                 raise StreamEnded
-            response = read_response(self._method, answer, self.endpoint)
-        except Broken as broken:
-            raise self._broke(broken) from broken
-        except Failed as failed:
-            raise self._failed(failed.failure) from failed.failure.cause
-        self._connection.core.heard()
-        self._connection._worked(self._pool)
+            response = _parse(self.attempts.call.method, answer)
+        except Broken as failure:
+            self._fail(failure, broken_connection=answer is None)
+        self._core.heard()
+        self._core.worked(self._pool)
         return response
-
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
-
-    async def __aiter__(self) -> AsyncIterator[Any]:
-        """Iterate over all responses."""
-        try:
-            while True:
-                response = await self.receive()
-                if response is not None:
-                    yield response
-        except StreamEnded:
-            return
 
     def cancel(self) -> None:
         """Close the stream. Idempotent."""
         self._raw.cancel()
 
-    def _broke(self, broken: Broken) -> CoordError:
-        self._connection._distrust(self._pool, broken)
-        return self._failed(no_answer(broken, self.endpoint).failure)
-
-    def _failed(self, failure: Failure) -> CoordError:
+    def _fail(self, failure: Broken, *, broken_connection: bool) -> NoReturn:
         self.cancel()
         self._pool.ready = False
-        return self._connection.core.stream_failed(failure, self.login_generation)
+        if broken_connection:
+            self._pool.drop_idle()
+        self._core.report(self.attempts, failure)
+        self.attempts.give_up(failure, now())

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from coord._client.address import Endpoint
-from coord.errors import UsageError
 
 REST_FIRST: Final = 0.5
 """Seconds to avoid an endpoint after its first failure, roughly the time a member takes to restart."""
@@ -26,38 +26,23 @@ class _Rest:
 
 
 class Endpoints:
-    """The known endpoints, and which one to use. The caller holds a lock, and a signal handler may interrupt it.
+    """The known endpoints, and which one to use. Thread-safe, and a signal handler may interrupt it.
 
     The first choice is random, to spread clients across the members. A client then sticks to its endpoint as long as it
     responds, because connections are expensive and a member that just responded knows the latest revision. A failed
     endpoint is avoided with exponential backoff, unless it is the only one.
 
     Attributes:
+        all: Every endpoint, in the order given.
         current: The endpoint in use; None before the first choice and after a failure.
     """
 
     def __init__(self, endpoints: Sequence[Endpoint], rng: random.Random) -> None:
-        self._rng = rng
-        self._rests: dict[Endpoint, _Rest] = {}
+        self.all = tuple(endpoints)
         self.current: Endpoint | None = None
-        self.replace(endpoints)
-
-    @property
-    def all(self) -> tuple[Endpoint, ...]:
-        """Every known endpoint, in the order given."""
-        return tuple(self._rests)
-
-    def replace(self, endpoints: Sequence[Endpoint]) -> None:
-        """Replace the list of endpoints.
-
-        Raises:
-            UsageError: If the list is empty.
-        """
-        if not endpoints:
-            raise UsageError("at least one endpoint is needed")
-        self._rests = {endpoint: self._rests.get(endpoint) or _Rest() for endpoint in endpoints}
-        if self.current not in self._rests:
-            self.current = None
+        self._rng = rng
+        self._rests = {endpoint: _Rest() for endpoint in endpoints}
+        self._lock = threading.RLock()  # reentrant: a signal handler may make a call while its thread holds it
 
     def choose(self, now: float, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Choose the endpoint for the next attempt.
@@ -66,37 +51,33 @@ class Endpoints:
             now: The current time.
             avoid: Endpoints that failed in this call, used only if there is no other.
         """
-        current, rests = self.current, self._rests
-        if current is not None and current not in avoid:
-            return current
-        untried = [endpoint for endpoint in rests if endpoint not in avoid] or list(rests)
-        awake = [endpoint for endpoint in untried if rests[endpoint].until <= now]
-        chosen = self._rng.choice(awake) if awake else min(untried, key=lambda endpoint: rests[endpoint].until)
-        self.current = chosen
-        return chosen
+        with self._lock:
+            current, rests = self.current, self._rests
+            if current is not None and current not in avoid:
+                return current
+            untried = [endpoint for endpoint in rests if endpoint not in avoid] or self.all
+            awake = [endpoint for endpoint in untried if rests[endpoint].until <= now]
+            chosen = self._rng.choice(awake) if awake else min(untried, key=lambda endpoint: rests[endpoint].until)
+            self.current = chosen
+            return chosen
 
     def worked(self, endpoint: Endpoint) -> None:
         """Record that the endpoint responded."""
-        rest = self._rests.get(endpoint)
-        if rest is not None:
-            rest.failures = 0
-            rest.until = 0.0
+        if endpoint in self._rests:
+            self._rests[endpoint] = _Rest()
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
         """Record that the endpoint did not respond."""
-        rest = self._rests.get(endpoint)
-        if rest is None:
-            return
-        # Many calls fail together when a connection breaks. They count as one failure.
-        if rest.until <= now:
-            rest.failures += 1
-            seconds = min(REST_LIMIT, REST_FIRST * 2.0 ** min(rest.failures - 1, 10))
-            rest.until = now + seconds * (0.5 + self._rng.random() / 2)
-        if self.current == endpoint:
-            self.current = None
+        with self._lock:
+            rest = self._rests.get(endpoint)
+            # Many calls fail together when a connection breaks. They count as one failure.
+            if rest is not None and rest.until <= now:
+                rest.failures += 1
+                seconds = min(REST_LIMIT, REST_FIRST * 2.0 ** min(rest.failures - 1, 10))
+                rest.until = now + seconds * (0.5 + self._rng.random() / 2)
+            if self.current == endpoint:
+                self.current = None
 
     def others(self, endpoint: Endpoint, now: float, avoid: Collection[Endpoint] = ()) -> bool:
         """Return whether another endpoint is worth trying."""
-        # Copy, because this runs without the lock. A stale result only shifts a deadline.
-        rests = tuple(self._rests.items())
-        return any(rest.until <= now and e != endpoint and e not in avoid for e, rest in rests)
+        return any(rest.until <= now and e != endpoint and e not in avoid for e, rest in self._rests.items())

@@ -18,8 +18,6 @@ TOKEN_IDLE_LIMIT: Final = 240.0
 TOKEN_RENEWAL_SHARE: Final = 0.1
 """Fraction of a JWT's lifetime remaining when it is replaced."""
 
-Metadata = tuple[tuple[str, str], ...]
-
 
 class Login:
     """User, password and token. Changed only under the connection's login lock.
@@ -32,29 +30,19 @@ class Login:
         user: User name; None for no authentication.
         password: The user's password, or its source.
         last_password: The most recently accepted password.
-        metadata: What to send with each request; None if there is no token.
+        metadata: What to send with each request; empty if there is no token.
         generation: Number of logins so far. A rejected call reports the generation of the token it used.
     """
-
-    __slots__ = ("_disabled", "_expires", "_used", "generation", "last_password", "metadata", "password", "user")
 
     def __init__(self, user: str | None, password: Password | None) -> None:
         self.user = user
         self.password = password
         self.last_password: str | None = None
-        self.metadata: Metadata | None = None
+        self.metadata: tuple[tuple[str, str], ...] = ()
         self.generation = 0
         self._disabled = False
         self._used = 0.0
         self._expires = float("inf")
-
-    def __repr__(self) -> str:
-        return f"<Login user={self.user!r} {'with' if self.metadata else 'without'} token>"
-
-    @property
-    def known(self) -> bool:
-        """Whether a user was given."""
-        return self.user is not None
 
     def read_passwords(self) -> list[str]:
         """Return the passwords to try, in order. This may read a file or call a user function.
@@ -78,7 +66,7 @@ class Login:
         """Return whether a token must be fetched before the next request. If not, mark the current one as used."""
         if self.user is None or self._disabled:
             return False
-        if self.metadata is None or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
+        if not self.metadata or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
             return True
         self._used = now
         return False
@@ -96,14 +84,14 @@ class Login:
 
     def not_enabled(self) -> None:
         """Record that authentication is disabled, and send no token until the server requires one."""
-        self.metadata = None
+        self.metadata = ()
         self.generation += 1
         self._disabled = True
 
     def refused(self, generation: int) -> None:
         """Discard the rejected token of `generation`, unless it has already been replaced."""
         if generation == self.generation:
-            self.metadata = None
+            self.metadata = ()
             self._disabled = False
 
 

@@ -6,16 +6,18 @@ Reads are retried until the deadline. A write is retried only if it definitely w
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final, NoReturn
 
 from coord._client.address import Endpoint
+from coord._client.calls import Call
+from coord._client.connection.history import Mark
+from coord._client.http2.exchange import Broken
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._wire import status as wire_status
-from coord._wire import statuses
-from coord._wire.statuses import Status
-from coord.errors import CallTimeout, RequestError
+from coord.errors import RequestRefused
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
 DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts; bounds the time to reconnect after a restart
@@ -23,41 +25,7 @@ ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds per attempt while there are oth
 TIME_LEFT_MINIMUM: Final = 0.02  # do not start an attempt with fewer seconds left
 MAX_LOGINS: Final = 2  # per call; a concurrent user change can immediately invalidate the first new token
 
-
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """A failed attempt.
-
-    Attributes:
-        status: Its gRPC status.
-        endpoint: The endpoint that was tried.
-        sent: False if the request definitely was not sent.
-        cause: The original exception.
-    """
-
-    status: Status
-    endpoint: Endpoint
-    sent: bool = True
-    cause: BaseException | None = None
-
-    @property
-    def answered(self) -> bool:
-        """True if the server gave a final response to the request."""
-        row = wire_status.row(self.status)
-        return not (row.leave or row.open)
-
-    @property
-    def reached(self) -> bool:
-        """False if connecting to the endpoint failed."""
-        return self.sent and wire_status.row(self.status).reached
-
-
-@dataclass(frozen=True, slots=True)
-class Retry:
-    """Try again after `delay` seconds; log in first if `login`."""
-
-    delay: float
-    login: bool = False
+_JITTER: Final = random.SystemRandom()  # unaffected by forks and by the application's seed
 
 
 def limits(timeout: Timeout, default: float | None, now: float) -> tuple[float | None, bool]:
@@ -74,108 +42,89 @@ def limits(timeout: Timeout, default: float | None, now: float) -> tuple[float |
     return now + wanted, False
 
 
+@dataclass(slots=True, eq=False)
 class Attempts:
-    """The attempts of one call.
+    """A call and its attempts so far.
 
     Attributes:
-        write: The request must not be executed twice.
+        call: The call to send.
+        deadline: The call's deadline, or None for no limit.
+        once: Whether only one attempt may be made.
+        pinned: Whether `endpoint` is the only one that may be used.
+        endpoint: The endpoint of the current attempt.
+        history: The known cluster state before the first attempt.
+        started: The call's start time.
+        login_generation: Identifies the token that the current attempt uses.
         count: Number of failed attempts.
-        avoid: Endpoints that failed, and should be tried last.
+        unanswered: How many of them may have been applied.
+        logins: How many of them were rejected for their token.
+        delay: The last pause between two rounds of attempts, without jitter.
+        avoid: Endpoints that failed in this round, and should be tried last.
     """
 
-    __slots__ = ("_deadline", "_delay", "_logins", "_once", "_started", "_unanswered", "avoid", "count", "write")
+    call: Call[Any]
+    deadline: float | None
+    once: bool
+    pinned: bool
+    endpoint: Endpoint
+    history: Mark
+    started: float
+    login_generation: int = 0
+    count: int = 0
+    unanswered: int = 0
+    logins: int = 0
+    delay: float = 0.0
+    avoid: frozenset[Endpoint] = frozenset()
 
-    def __init__(self, *, deadline: float | None, write: bool, once: bool = False, started: float) -> None:
-        self._deadline = deadline
-        self.write = write
-        self._once = once
-        self._started = started
-        self._delay = DELAY_FIRST
-        self._logins = 0
-        self._unanswered = 0
-        self.count = 0
-        self.avoid: set[Endpoint] = set()
-
-    def until(self, now: float, *, others: bool) -> float | None:
-        """Return the deadline for the next attempt. A read reserves half of its time for other endpoints.
-
-        Otherwise one hung server would consume the whole timeout. A write waits for its full deadline, because giving
-        up earlier would needlessly leave its outcome unknown.
-        """
-        if self._deadline is None or self.write or not others:
-            return self._deadline
-        left = self._deadline - now
-        return now + min(left, max(left / 2, ATTEMPT_MINIMUM))
-
-    def connect_until(self, now: float, *, others: bool) -> float | None:
-        """Return the deadline for connecting. Nothing has been sent yet, so even writes can fail over."""
-        if self._deadline is None or not others:
-            return self._deadline
-        left = self._deadline - now
-        return now + min(left, max(left / 3, ATTEMPT_MINIMUM))
-
-    def failed(self, failure: Failure, now: float, rng: random.Random, *, fresh: bool, can_login: bool) -> Retry:
-        """Decide what to do after a failure.
+    def failed(self, failure: Broken, now: float, *, fresh: bool, can_login: bool) -> float:
+        """Return the seconds to wait before the next attempt.
 
         Args:
             failure: The failed attempt.
             now: The current time.
-            rng: Random number generator for jitter.
             fresh: Whether there is a usable endpoint that this call has not tried yet.
             can_login: Whether credentials are available.
 
         Raises:
-            CoordError: If the call is not retried. Its cause is the original exception.
+            CoordError: If the call is not retried.
         """
         self.count += 1
         row = wire_status.row(failure.status)
-        self._unanswered += failure.sent and row.open
-        if row.login and can_login and self._logins < MAX_LOGINS:
-            self._logins += 1
-            return Retry(0.0, login=True)
-        unknown = self.write and failure.sent and row.open
-        if unknown or self._once or not (row.again or (row.leave and fresh)):
-            raise self.error(failure, now)
-        if row.leave:
-            self.avoid.add(failure.endpoint)
-        delay = 0.0 if fresh and row.leave else self._next_delay(rng)
-        if self._deadline is not None:
-            left = self._deadline - now
-            if left < TIME_LEFT_MINIMUM:
-                raise self.error(failure, now)
-            delay = min(delay, left / 2)
-        return Retry(delay)
+        self.unanswered += failure.sent and row.open
+        if row.login and can_login and self.logins < MAX_LOGINS:
+            self.logins += 1
+            return 0.0
+        left = math.inf if self.deadline is None else self.deadline - now
+        promising = row.again or (row.leave and fresh)
+        if self.is_unknown(failure) or self.once or not promising or left < TIME_LEFT_MINIMUM:
+            self.give_up(failure, now)
+        if row.leave and fresh:
+            self.avoid |= {self.endpoint}
+            return 0.0
+        self.avoid = frozenset()  # all endpoints were tried: start again
+        self.delay = min(DELAY_LIMIT, self.delay * 2 or DELAY_FIRST)
+        return min(self.delay * _JITTER.uniform(0.5, 1.5), left / 2)
 
-    def _next_delay(self, rng: random.Random) -> float:
-        self.avoid.clear()  # all endpoints were tried: start again
-        delay = self._delay * (0.5 + rng.random())
-        self._delay = min(DELAY_LIMIT, self._delay * 2)
-        return delay
+    def is_unknown(self, failure: Broken) -> bool:
+        """Return whether this is a write that may have been applied despite the failure."""
+        return self.call.write and failure.sent and wire_status.row(failure.status).open
 
-    def error(self, failure: Failure, now: float) -> RequestError:
-        """Return the error to raise for this failure."""
-        elapsed = round(now - self._started, 3)
+    def give_up(self, failure: Broken, now: float) -> NoReturn:
+        """End the call with this failure.
+
+        Raises:
+            RequestError: Always. It has a cause unless the server rejected the request.
+        """
+        elapsed = round(now - self.started, 3)
         made = wire_status.error(
             failure.status,
-            write=self.write,
+            write=self.call.write,
             sent=failure.sent,
-            endpoint=failure.endpoint.address,
+            endpoint=self.endpoint.address,
             attempts=self.count,
-            unanswered=self._unanswered,
+            unanswered=self.unanswered,
             elapsed=elapsed,
         )
         if self.count > 1:
             made.add_note(f"after {self.count} attempts in {elapsed} s")
-        made.__cause__ = failure.cause
-        return made
-
-
-def too_late() -> CallTimeout:
-    """Return the error for a call whose deadline passed before anything was sent."""
-    return CallTimeout(
-        "the deadline passed before the request was sent",
-        code=statuses.DEADLINE_EXCEEDED,
-        text="",
-        endpoint="",
-        attempts=0,
-    )
+        raise made from None if isinstance(made, RequestRefused) else failure

@@ -1,6 +1,6 @@
 """Everything needed to open a connection: name lookup, sockets and TLS.
 
-A `Dialer` has the settings for one endpoint. `Address` looks up the host name, `connect` opens a socket, and
+`PoolBase` has the settings for one endpoint. `Address` looks up the host name, and
 `SecureExchange` speaks HTTP/2 over TLS.
 
 TLS runs on memory buffers, so that the same socket code works with and without it. An `ssl.SSLSocket` can buffer
@@ -9,25 +9,55 @@ decrypted data that ``poll()`` does not report, and can raise SIGPIPE when sendi
 
 from __future__ import annotations
 
-import asyncio
 import errno
+import math
 import os
 import socket
 import ssl
 import threading
 from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from coord._client.address import Endpoint
-from coord._client.http2.exchange import KEEPALIVE_TIMEOUT_SECONDS, C, Exchange, Headers, ProtocolError
+from coord._client.http2.exchange import Broken, C, Exchange, ProtocolError
 from coord._client.tls import Tls, file_stamps, ssl_context
 from coord._core import fork
 from coord._core.clock import now
-from coord._core.waiting import AsyncMailbox
+from coord._core.waiting import AsyncMailbox, Mailbox
 from coord._system import local_sockets, sockets
+from coord._wire import status, statuses
+from coord._wire.frames import call_headers
 from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED
+from coord._wire.statuses import Status
 
-_READ_BYTES: Final = 1 << 16
+CONNECT_SECONDS: Final = 2.0
+"""Timeout for connecting, up to the server's SETTINGS frame. A frozen server accepts connections but never sends it."""
+
+KEEPALIVE_SECONDS: Final = 10.0
+"""Idle time during a call before a PING is sent. etcd disconnects clients that ping every 5 s."""
+
+KEEPALIVE_TIMEOUT_SECONDS: Final = 5.0
+"""Timeout for the PING acknowledgement."""
+
+IDLE_SECONDS: Final = 10.0
+"""Connections idle for longer than this are not reused, since a firewall may have silently dropped them."""
+
+RECEIVE_BYTES: Final = 1 << 16
+"""Read size. Python allocates this much per read. At 128 KiB and above, the C library maps new pages each time, which
+slows calls down by a third."""
+
+
+HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+"""Called to check that a server is alive. Any response counts, even "no such method". PING is unsuitable because Go
+servers disconnect clients that send several without a call in between."""
+
+_SILENT_SERVER: Final = "the server accepts connections but does not respond"
+DEAD_SERVER: Final = "the server stopped responding"
+TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
+
+Metadata = tuple[tuple[str, str], ...]
+
+_REMEMBERED_HEADERS: Final = 100
 
 _CERTIFICATE_ALERTS: Final = ("CERTIFICATE", "UNKNOWN_CA")
 """Substrings of the TLS alerts sent when a client certificate is missing or rejected."""
@@ -43,10 +73,6 @@ _ADVICE: Final = {
 }
 
 
-class Untrusted(Exception):
-    """A certificate was rejected by the client or the server. Retrying does not help."""
-
-
 class SecureExchange(Exchange[C]):
     """An `Exchange` with encryption. It begins with the TLS handshake.
 
@@ -54,8 +80,6 @@ class SecureExchange(Exchange[C]):
         context: TLS settings.
         server_name: Expected name in the server's certificate.
     """
-
-    __slots__ = ("_established", "_failed", "_from_server", "_tls", "_to_server")
 
     def __init__(self, context: ssl.SSLContext, server_name: str) -> None:
         super().__init__()
@@ -80,7 +104,7 @@ class SecureExchange(Exchange[C]):
 
         Raises:
             ProtocolError: If the server does not use TLS and HTTP/2.
-            Untrusted: If a certificate was rejected.
+            Broken: If a certificate was rejected.
         """
         self._from_server.write(data)
         try:
@@ -113,7 +137,7 @@ class SecureExchange(Exchange[C]):
         return self._to_server.read()
 
     def _write(self, data: bytes) -> None:
-        size = self._tls.write(data)
+        size = 0
         while size < len(data):  # OpenSSL encrypts one record at a time
             size += self._tls.write(memoryview(data)[size:])
 
@@ -121,7 +145,7 @@ class SecureExchange(Exchange[C]):
         parts = []
         try:
             while self._from_server.pending or self._tls.pending():
-                part = self._tls.read(_READ_BYTES)
+                part = self._tls.read(RECEIVE_BYTES)
                 if not part:  # the server has closed the TLS connection, and will close the TCP connection
                     self.exhausted = True
                     break
@@ -131,24 +155,19 @@ class SecureExchange(Exchange[C]):
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-def _explained(error: ssl.SSLError) -> Exception:
+def _explained(error: ssl.SSLError) -> Broken:
     """Return an error with a hint for common misconfigurations."""
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = _ADVICE.get(error.verify_code, "the server needs a different certificate")
-        return Untrusted(f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}")
+        return Broken(Status(statuses.UNAUTHENTICATED, f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}"))
     reason = error.reason or str(error)
+    words = reason.replace("_", " ").lower()
     if any(each in reason for each in _CERTIFICATE_ALERTS):
-        return Untrusted(f"{NOT_ACCEPTED}{_words(reason)}; set coord.Tls(cert=…, key=…)")
+        return Broken(Status(statuses.UNAUTHENTICATED, f"{NOT_ACCEPTED}{words}; set coord.Tls(cert=…, key=…)"))
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         return ProtocolError("the server does not speak TLS; use http:// instead of https://")
-    return ProtocolError(f"TLS failed: {_words(reason)}")
+    return ProtocolError(f"TLS failed: {words}")
 
-
-def _words(reason: str) -> str:
-    return reason.replace("_", " ").lower()
-
-
-NO_ADDRESS: Final = "the host name has no address"
 
 _UNIX: Final = "unix:"
 _LOOKUP_VALID_SECONDS: Final = 1.0  # long enough for the connections waiting on the result
@@ -157,34 +176,51 @@ SocketAddress = tuple[int, Any]
 """The address family, and the argument of `socket.connect` for that family."""
 
 
-class Dialer:
-    """Settings shared by all connections to one endpoint.
+class PoolBase:
+    """What the connection pools for threads and for asyncio have in common.
 
     Attributes:
-        address: The address of the endpoint.
-        headers: Headers of its requests.
+        endpoint: The target endpoint.
+        address: Its socket addresses.
+        closed: Set when the pool is closed.
+        ready: Whether the last call got a response. If not, the server is checked before the next one.
+        used: Time of the last response.
     """
 
-    def __init__(self, endpoint: Endpoint, tls: Tls | None) -> None:
+    def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
+        self.endpoint = endpoint
         self.address = Address(endpoint.address)
-        self.headers = Headers(endpoint)
-        self._tls = (tls or Tls()) if endpoint.secure else None
-        self._server_name = "localhost" if endpoint.address.startswith(_UNIX) else _split(endpoint.address)[0]
+        self.closed = self.ready = False
+        self.used = 0.0
+        self._tls = tls or Tls()
+        # Go's HTTP/2 server rejects a Unix socket path as a malformed host.
+        self._authority = "localhost" if endpoint.address.startswith(_UNIX) else endpoint.address
         self._context: tuple[tuple[int, ...], ssl.SSLContext] | None = None
+        self._headers: dict[tuple[str, Metadata, int | None], bytes] = {}
 
-    def exchange(self) -> Exchange[Any]:
+    def headers(self, path: str, until: float | None, metadata: Metadata) -> bytes:
+        """Return the headers for a call to `path` with deadline `until`. Most calls share the same headers."""
+        seconds = None if until is None else max(1, math.ceil(until - now()))
+        found = self._headers.get((path, metadata, seconds))
+        if found is None:
+            if len(self._headers) >= _REMEMBERED_HEADERS:
+                self._headers.clear()
+            found = call_headers(self._authority, path, seconds, metadata, secure=self.endpoint.secure)
+            self._headers[path, metadata, seconds] = found
+        return found
+
+    def new_exchange(self) -> Exchange[Any]:
         """Create the protocol state for a new connection, with or without TLS.
 
         Raises:
             UsageError: If a certificate cannot be read.
         """
-        tls = self._tls
-        if tls is None:
+        if not self.endpoint.secure:
             return Exchange()
-        stamps = file_stamps(tls)
+        stamps = file_stamps(self._tls)
         if self._context is None or self._context[0] != stamps:
-            self._context = stamps, ssl_context(tls)
-        return SecureExchange(self._context[1], tls.server_name or self._server_name)
+            self._context = stamps, ssl_context(self._tls)
+        return SecureExchange(self._context[1], self._tls.server_name or _split(self._authority)[0] or "localhost")
 
 
 class Address:
@@ -202,7 +238,7 @@ class Address:
         except OSError:
             return  # a host name
 
-    def look(self, box: Postbox) -> list[SocketAddress] | None:
+    def look(self, box: Mailbox | AsyncMailbox) -> list[SocketAddress] | None:
         """Return the socket addresses, or None if the lookup is pending. `box` is posted when it completes.
 
         Raises:
@@ -219,25 +255,6 @@ class Address:
             raise answer
         return answer
 
-    async def find(self) -> list[SocketAddress]:
-        """Wait for the socket addresses, in asyncio.
-
-        Raises:
-            OSError: If there is no such host.
-        """
-        box = AsyncMailbox()
-        while (addresses := self.look(box)) is None:
-            await box.wait(None)
-        return addresses
-
-
-class Postbox(Protocol):
-    """A mailbox for threads or for tasks."""
-
-    def post(self) -> None:
-        """Wake the waiting thread or task."""
-        ...
-
 
 class _Lookup:
     """A name lookup. It runs in a separate thread because it can be slow and cannot be interrupted.
@@ -249,7 +266,7 @@ class _Lookup:
 
     def __init__(self, name: tuple[str, str]) -> None:
         self.answer: list[SocketAddress] | OSError | None = None
-        self.waiting: set[Postbox] = set()
+        self.waiting: set[Mailbox | AsyncMailbox] = set()
         self._name = name
         self._ended = 0.0
         try:
@@ -274,36 +291,34 @@ class _Lookup:
             box.post()
 
 
-async def connect(addresses: Sequence[SocketAddress], seconds: float) -> socket.socket:
-    """Connect to the first address that accepts the connection, in asyncio.
+def connect_deadline(until: float | None) -> float:
+    """Return the deadline for the server's first response, given a call deadline of `until`."""
+    limit = now() + CONNECT_SECONDS
+    return limit if until is None else min(limit, until)
+
+
+def status_of(error: OSError | Broken) -> Status:
+    """Return the status that describes a failed connection.
 
     Raises:
-        OSError: If no address accepted within `seconds`.
+        OSError: `error`, if it has no errno. It then comes from a signal handler, not from the operating system.
     """
-    loop = asyncio.get_running_loop()
-    until = loop.time() + seconds
-    for left in range(len(addresses), 0, -1):
-        family, address = addresses[-left]
-        made = new_socket(family)
-        try:
-            made.setblocking(False)
-            async with asyncio.timeout((until - loop.time()) / left):
-                await local_sockets.connect(made, address)
-        except OSError as error:
-            made.close()
-            if left == 1:
-                raise not_made(error) from None
-        except BaseException:
-            made.close()
-            raise
-        else:
-            return made
-    raise no_host(NO_ADDRESS)
+    if isinstance(error, Broken):
+        return error.status
+    if error.errno is None:
+        raise error
+    return Status(statuses.UNAVAILABLE, sockets.describe(error))
 
 
-def no_host(why: str) -> OSError:
-    """Return the error for an invalid host name."""
-    return socket.gaierror(socket.EAI_NONAME, why)
+def not_connected(error: OSError | Broken, until: float | None, silent: str = _SILENT_SERVER) -> Broken:
+    """Return the error for a call with deadline `until` that could not be sent."""
+    why = status_of(error)
+    timed_out = why.code == statuses.DEADLINE_EXCEEDED
+    if (timed_out or isinstance(error, TimeoutError)) and until is not None and now() >= until:
+        why = status.CONNECT_TIMED_OUT
+    elif why.code != statuses.UNAUTHENTICATED and status.row(why).reached:
+        why = status.unreached(silent if timed_out else why.text)
+    return Broken(why, sent=False)
 
 
 def not_made(error: OSError) -> OSError:
@@ -331,7 +346,7 @@ def _look_up(host: str, port: str, flags: int = 0) -> list[SocketAddress]:
     try:
         found: Sequence[tuple[Any, ...]] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     except UnicodeError as error:
-        raise no_host("not a valid host name") from error
+        raise socket.gaierror(socket.EAI_NONAME, "not a valid host name") from error
     finally:
         fork.leave_resolver()
     return [(family, address) for family, _, _, _, address in found]

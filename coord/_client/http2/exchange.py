@@ -8,7 +8,6 @@ Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 
 from __future__ import annotations
 
-import math
 import struct
 from collections import deque
 from collections.abc import Sequence
@@ -16,49 +15,10 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from urllib.parse import unquote
 
-from coord._client.address import Endpoint
-from coord._core.clock import now
-from coord._system import sockets
 from coord._wire import frames, status, statuses
-from coord._wire.frames import (
-    DATA,
-    END_HEADERS,
-    END_STREAM,
-    FRAME_BYTES,
-    HEAD,
-    HEADERS,
-    PAYLOAD_MAX,
-    PREFIX,
-    PREFIX_BYTES,
-    call_headers,
-)
+from coord._wire.frames import DATA, END_STREAM, FRAME_BYTES, HEAD, HEADERS, PAYLOAD_MAX, PREFIX, PREFIX_BYTES
 from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
 from coord._wire.statuses import Status
-
-CONNECT_SECONDS: Final = 2.0
-"""Timeout for connecting, up to the server's SETTINGS frame. A frozen server accepts connections but never sends it."""
-
-KEEPALIVE_SECONDS: Final = 10.0
-"""Idle time during a call before a PING is sent. etcd disconnects clients that ping every 5 s."""
-
-KEEPALIVE_TIMEOUT_SECONDS: Final = 5.0
-"""Timeout for the PING acknowledgement."""
-
-IDLE_SECONDS: Final = 10.0
-"""Connections idle for longer than this are not reused, since a firewall may have silently dropped them."""
-
-RECEIVE_BYTES: Final = 1 << 16
-"""Read size. Python allocates this much per read. At 128 KiB and above, the C library maps new pages each time, which
-slows calls down by a third."""
-
-
-HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
-"""Called to check that a server is alive. Any response counts, even "no such method". PING is unsuitable because Go
-servers disconnect clients that send several without a call in between."""
-
-SILENT_SERVER: Final = "the server accepts connections but does not respond"
-DEAD_SERVER: Final = "the server stopped responding"
-TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 STREAM_WINDOW: Final = 8 << 20
 """Bytes the server may send on one stream before the reader consumes them."""
@@ -66,7 +26,6 @@ STREAM_WINDOW: Final = 8 << 20
 _CONNECTION_CREDIT: Final = 1 << 30
 """Bytes received across all streams before the connection window is replenished."""
 
-_REMEMBERED_HEADERS: Final = 100
 
 _PREFACE: Final = b"".join(
     (
@@ -102,106 +61,23 @@ _CODE_OF_RESET: Final = {
     frames.ENHANCE_YOUR_CALM: statuses.RESOURCE_EXHAUSTED,
 }
 
-Metadata = tuple[tuple[str, str], ...]
-
-
-# --- Errors
-
 
 class Broken(Exception):
-    """A call got no response.
+    """A call got no response message. Distinct from `OSError`, which a signal handler may raise.
 
     Attributes:
-        status: Why.
+        status: Why. A plain message stands for the code UNAVAILABLE.
         sent: False if the server definitely did not receive the whole request.
     """
 
-    def __init__(self, why: Status, *, sent: bool) -> None:
-        super().__init__(why.text)
-        self.status = why
+    def __init__(self, why: Status | str, *, sent: bool = True) -> None:
+        self.status = Status(statuses.UNAVAILABLE, why) if isinstance(why, str) else why
         self.sent = sent
+        super().__init__(self.status.text)
 
 
-class ConnectionEnded(Exception):
-    """The connection ended. Distinct from `OSError`, which a signal handler may raise and which must propagate."""
-
-
-class TimedOut(ConnectionEnded):
-    """An operation timed out."""
-
-
-class ProtocolError(Exception):
+class ProtocolError(Broken):
     """The peer violated HTTP/2 or speaks a different protocol."""
-
-
-class ClientClosed(Exception):
-    """The client was closed before the request was sent."""
-
-
-def is_network_error(error: BaseException) -> bool:
-    """Return whether the error came from the operating system. One raised by a signal handler has no errno."""
-    return not isinstance(error, OSError) or error.errno is not None
-
-
-def reason(error: Exception) -> str:
-    """Return the operating system's description of a connection failure."""
-    return sockets.describe(error) if isinstance(error, OSError) else str(error)
-
-
-# --- Connecting
-
-
-def connect_deadline(until: float | None) -> float:
-    """Return the deadline for the server's first response, given a call deadline of `until`."""
-    limit = now() + CONNECT_SECONDS
-    return limit if until is None else min(limit, until)
-
-
-def not_connected(why: str, until: float | None, *, timed_out: bool) -> Broken:
-    """Return the error for a call with deadline `until` that could not be sent."""
-    if timed_out and until is not None and now() >= until:
-        return Broken(status.CONNECT_TIMED_OUT, sent=False)
-    return Broken(status.unreached(why), sent=False)
-
-
-def check_health(answer: bytes | Status) -> None:
-    """Check the response to `HEALTH_CHECK`, which may come from a proxy that cannot reach the server.
-
-    Raises:
-        Broken: If there is no server behind the connection.
-    """
-    if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != status.NOT_TAKEN:
-        raise Broken(status.unreached(answer.text), sent=False)
-
-
-def health_check_failed(broken: Broken, until: float | None) -> Broken:
-    """Return the error for a call with deadline `until` whose `HEALTH_CHECK` got no response."""
-    timed_out = broken.status is TIMED_OUT
-    return not_connected(DEAD_SERVER if timed_out else broken.status.text, until, timed_out=timed_out)
-
-
-class Headers:
-    """Encodes and caches the request headers for one endpoint. Most calls share the same headers."""
-
-    def __init__(self, endpoint: Endpoint) -> None:
-        # Go's HTTP/2 server rejects a Unix socket path as a malformed host.
-        self._authority = "localhost" if endpoint.address.startswith("unix:") else endpoint.address
-        self._secure = endpoint.secure
-        self._known: dict[tuple[str, Metadata | None, int | None], bytes] = {}
-
-    def of(self, path: str, until: float | None, metadata: Metadata | None) -> bytes:
-        """Return the headers for a call to `path` with deadline `until`."""
-        seconds = None if until is None else max(1, math.ceil(until - now()))
-        found = self._known.get((path, metadata, seconds))
-        if found is None:
-            if len(self._known) >= _REMEMBERED_HEADERS:
-                self._known.clear()
-            found = call_headers(self._authority, path, seconds, metadata or (), secure=self._secure)
-            self._known[path, metadata, seconds] = found
-        return found
-
-
-# --- Calls
 
 
 @dataclass(slots=True, eq=False)
@@ -315,12 +191,6 @@ class Exchange(Generic[C]):
         exhausted: Whether the connection can no longer start new calls.
     """
 
-    __slots__ = (
-        *("_decoder", "_header_block", "_headers_end_stream", "_max_streams", "_next_id", "_outgoing", "_queue"),
-        *("_received", "_rest", "_unsent", "_window", "_window_grew", "_window_of_stream"),
-        *("calls", "established", "exhausted"),
-    )
-
     def __init__(self) -> None:
         self.established = False
         self.calls: dict[int, C] = {}
@@ -329,7 +199,7 @@ class Exchange(Generic[C]):
         self._max_streams = frames.ID_MASK  # until the server advertises a limit
         self._queue: dict[C, tuple[bytes, bytes | None]] = {}  # calls waiting for a free stream
         self._outgoing: list[bytes] = []
-        self._unsent: dict[int, C] = {}  # calls with a partially sent request
+        self._unsent: dict[int, C] = {}  # open-ended streams, and calls with a partially sent request
         self._window = self._window_of_stream = frames.DEFAULT_WINDOW
         self._window_grew = False
         self._received = 0  # data bytes received since the last connection window update
@@ -364,7 +234,7 @@ class Exchange(Generic[C]):
         if stream.answer is None:
             stream.unsent = memoryview(b"".join((stream.unsent, PREFIX.pack(0, len(message)), message)))
             if stream.stream_id:
-                self._resume(stream)
+                self._send_unsent(stream)
         return self._flush()
 
     def consumed(self, stream: C) -> bytes:
@@ -391,9 +261,8 @@ class Exchange(Generic[C]):
         """
         if self._rest:
             data = self._rest + data
-        if not self.established and (
-            data.startswith(b"\x15\x03") or b"HTTPS server" in data
-        ):  # a TLS alert, or Go's error message
+        # A TLS alert, or Go's error message.
+        if not self.established and (data.startswith(b"\x15\x03") or b"HTTPS server" in data):
             raise ProtocolError("the server expects TLS; use https:// instead of http://")
         position, size = 0, len(data)
         while size - position >= FRAME_BYTES:
@@ -422,7 +291,7 @@ class Exchange(Generic[C]):
     @property
     def closed(self) -> str:
         """Return the error message for a connection closed by the server."""
-        return "the connection was closed" + ("" if self.established else f" at once; {self._likely_mistake}")
+        return "the connection was closed" + ("" if self.established else f" immediately; {self._likely_mistake}")
 
     _likely_mistake = "does the server expect https://?"
 
@@ -446,10 +315,7 @@ class Exchange(Generic[C]):
             call.unsent = memoryview(b"".join((PREFIX.pack(0, len(message)), message, call.unsent)))
         call.window = self._window_of_stream
         self._outgoing.append(frames.headers(stream_id, headers))
-        self._resume(call)
-
-    def _resume(self, call: C) -> None:
-        self._unsent[call.stream_id] = call
+        self._unsent[stream_id] = call
         self._send_unsent(call)
 
     def _send_unsent(self, call: C) -> None:
@@ -522,7 +388,7 @@ class Exchange(Generic[C]):
             self._headers_end_stream = bool(flags & END_STREAM)
         else:
             block = self._header_block + block
-        if not flags & END_HEADERS:
+        if not flags & frames.END_HEADERS:
             if len(block) > LIST_BYTES:
                 raise ProtocolError("the response headers are too long")
             self._header_block = block

@@ -10,41 +10,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable
 from typing import Any, Final
 
 from coord._client.address import Endpoint
-from coord._client.http2.dialing import Dialer, Untrusted, connect, not_made
-from coord._client.http2.exchange import (
-    CONNECT_SECONDS,
-    DEAD_SERVER,
-    HEALTH_CHECK,
-    IDLE_SECONDS,
-    KEEPALIVE_SECONDS,
-    KEEPALIVE_TIMEOUT_SECONDS,
-    RECEIVE_BYTES,
-    SILENT_SERVER,
-    TIMED_OUT,
-    Broken,
-    ClientClosed,
-    Exchange,
-    Metadata,
-    ProtocolError,
-    StreamCall,
-    UnaryCall,
-    check_health,
-    connect_deadline,
-    health_check_failed,
-    reason,
-)
+from coord._client.http2 import dialing
+from coord._client.http2.dialing import DEAD_SERVER, TIMED_OUT, Metadata, PoolBase
+from coord._client.http2.exchange import Broken, Exchange, StreamCall, UnaryCall
 from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
-from coord._system import event_loops
+from coord._system import event_loops, local_sockets
 from coord._system.sockets import SEND_FLAGS, hangup_check
-from coord._wire import status, statuses
+from coord._wire import status
 from coord._wire.statuses import Status
+from coord.errors import ClosedError
 
 _BLOCKED_SECONDS: Final = 0.01
 """A timer that fires later than this indicates that the loop was blocked."""
@@ -56,21 +36,14 @@ AsyncWaker = AsyncMailbox
 """Wakes a task that is waiting for a response. See `coord._client.http2.transport_threads.Waker`."""
 
 
-class AsyncPool:
+class AsyncPool(PoolBase):
     """Makes calls to one endpoint, for the tasks of one event loop.
 
-    Attributes:
-        endpoint: The target endpoint.
-        closed: Set by `close`.
-        ready: Whether the last call got a response. If not, the server is checked before the next one.
-        used: Time of the last response.
+    The methods are documented in `coord._client.http2.transport_threads.Pool`.
     """
 
     def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
-        self.endpoint = endpoint
-        self.closed = self.ready = False
-        self.used = 0.0
-        self._dialer = Dialer(endpoint, tls)
+        super().__init__(endpoint, tls)
         self._connection: SharedConnection | None = None  # for new calls
         self._open: set[SharedConnection] = set()  # includes earlier connections with calls in progress
         self._connecting: asyncio.Task[SharedConnection] | None = None
@@ -85,85 +58,42 @@ class AsyncPool:
             except RuntimeError:  # the loop is closed
                 _close_all(self._open)
 
-    async def call(self, path: str, message: bytes, until: float | None, metadata: Metadata | None) -> bytes | Status:
-        """See `coord._client.http2.transport_threads.Pool.call`.
+    async def call(self, path: str, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
+        connection = self._usable() or await self._connect(until)
+        return await connection.call(self.headers(path, until, metadata), message, until)
 
-        Raises:
-            Broken: If no response arrived.
-            ClientClosed: If the pool was closed and nothing was sent.
-        """
-        headers = self._dialer.headers.of(path, until, metadata)
-        answer: bytes | Status = status.NOT_TAKEN
-        for _ in range(2):
-            connection = self._usable() or await self._connect(until)
-            answer = await connection.call(headers, message, until)
-            if answer != status.NOT_TAKEN:
-                break  # otherwise the server closed the connection without reading the request, e.g. at a request limit
-        return answer
-
-    async def connect(self, until: float | None) -> None:
-        """Check that the server responds, on the current or a new connection.
-
-        Raises:
-            Broken: If it does not.
-            ClientClosed: If the pool was closed.
-        """
-        connection = self._usable()
-        if connection is None:
-            await self._connect(until)
-            return
-        limit = connect_deadline(until)
-        try:
-            answer = await connection.call(self._dialer.headers.of(HEALTH_CHECK, limit, None), b"", limit)
-        except Broken as broken:
-            self._retire(connection)
-            raise health_check_failed(broken, until) from broken
-        check_health(answer)
+    async def connect(self, until: float | None) -> bool:
+        if self._usable():
+            return False
+        await self._connect(until)
+        return True
 
     async def call_on_stream(
-        self, path: str, message: bytes, until: float | None, metadata: Metadata | None
+        self, path: str, message: bytes, until: float | None, metadata: Metadata
     ) -> bytes | Status:
-        """Like `call`, but for a method with streaming requests.
-
-        Raises:
-            Broken: If no response arrived.
-            ClientClosed: If the pool was closed and nothing was sent.
-        """
-        stream = await self.stream(path, None, deadline=until, until=until, metadata=metadata)
+        stream = await self.stream(path, None, until, metadata)
         try:
             stream.send(message)
-            while True:
-                answer = await stream.receive()
-                if answer is not None:
-                    return answer
+            answer = await stream.receive(until)
         finally:
             stream.cancel()
+        if answer is None:
+            raise Broken(TIMED_OUT)
+        return answer
 
     async def stream(
-        self,
-        path: str,
-        message: bytes | None,
-        *,
-        deadline: float | None,
-        until: float | None,
-        metadata: Metadata | None,
-        waker: AsyncWaker | None = None,
+        self, path: str, message: bytes | None, until: float | None, metadata: Metadata, waker: AsyncWaker | None = None
     ) -> AsyncRawStream:
-        """Open an `AsyncRawStream`. `deadline` applies to connecting.
-
-        Raises:
-            Broken: If connecting fails.
-            ClientClosed: If the pool was closed.
-        """
-        connection = self._usable() or await self._connect(deadline)
-        return AsyncRawStream(
-            connection, self._dialer.headers.of(path, until, metadata), message, until, waker or AsyncWaker()
-        )
+        connection = self._usable() or await self._connect(until)
+        stream = AsyncRawStream(connection, waker or AsyncWaker(), open_ended=message is None)
+        connection.start(stream, self.headers(path, None, metadata), message)
+        return stream
 
     def drop_idle(self) -> None:
         """Use a new connection for future calls after a failure. Calls in progress may finish."""
-        if self._connection is not None:
-            self._retire(self._connection)
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.retire()
 
     def close(self) -> None:
         """Abort all calls and streams, and reject new ones."""
@@ -174,33 +104,26 @@ class AsyncPool:
         _close_all(self._open)
 
     def _usable(self) -> SharedConnection | None:
-        connection = self._connection
-        if connection is None or connection.is_open:
-            return connection
-        self._retire(connection)
-        return None
-
-    def _retire(self, connection: SharedConnection) -> None:
-        if self._connection is connection:
-            self._connection = None
-        connection.retire()
+        if self._connection is not None and not self._connection.is_open:
+            self.drop_idle()
+        return self._connection
 
     async def _connect(self, until: float | None) -> SharedConnection:
         """Wait for a new connection. Concurrent callers share one attempt."""
         if self.closed:
-            raise ClientClosed
+            raise ClosedError("the client was closed during the call")
         if self._connecting is None:
             self._connecting = asyncio.create_task(self._new_connection(), name="coord-connect")
             self._connecting.add_done_callback(self._connected)
         connecting = self._connecting
         await asyncio.wait([connecting], timeout=None if until is None else max(0.0, until - now()))
         if self.closed:
-            raise ClientClosed
+            raise ClosedError("the client was closed during the call")
         if not connecting.done():
             raise Broken(status.CONNECT_TIMED_OUT, sent=False)
         error = connecting.exception()
-        if isinstance(error, Broken):
-            raise Broken(error.status, sent=False) from error  # a fresh exception for each caller
+        if isinstance(error, OSError | Broken):
+            raise dialing.not_connected(error, None) from error  # a fresh exception for each caller
         return connecting.result()
 
     def _connected(self, connecting: asyncio.Task[SharedConnection]) -> None:
@@ -212,67 +135,81 @@ class AsyncPool:
             self.drop_idle()
 
     async def _new_connection(self) -> SharedConnection:
-        loop = self._loop = asyncio.get_running_loop()
-        made: SharedConnection | None = None
+        self._loop = asyncio.get_running_loop()
+        exchange, box = self.new_exchange(), AsyncMailbox()
+        while (places := self.address.look(box)) is None:
+            await box.wait()
+        until = dialing.connect_deadline(None)
+        made = SharedConnection(self._loop, await _dial(places, until), exchange, self._open)
         try:
-            places = await self._dialer.address.find()
-            async with asyncio.timeout(CONNECT_SECONDS):
-                exchange: Exchange[Any] = self._dialer.exchange()
-                made = SharedConnection(loop, await connect(places, CONNECT_SECONDS), exchange, self._open.discard)
-                self._open.add(made)
-                await made.established
+            await asyncio.wait([made.established], timeout=until - now())
             if not made.is_open:
-                raise Broken(status.unreached("the server accepts no more requests"), sent=False)
-        except BaseException as error:
-            if made is not None:
-                made.close("the connection is no longer needed")
-                self._open.discard(made)  # it may have ended before it was added
-            if isinstance(error, OSError):
-                why = SILENT_SERVER if made is not None and error.errno is None else reason(not_made(error))
-                raise Broken(status.unreached(why), sent=False) from error
+                raise Broken(made.failure or "the server accepts no more requests")
+            if not exchange.established:
+                raise Broken(TIMED_OUT)
+        except BaseException:
+            made.close("the connection is no longer needed")
             raise
         return made
+
+
+async def _dial(places: list[dialing.SocketAddress], until: float) -> socket.socket:
+    """Connect to the first address that accepts. The addresses share the time that is left."""
+    family, place = places[0]
+    made = dialing.new_socket(family)
+    try:
+        made.setblocking(False)
+        async with asyncio.timeout((until - now()) / len(places)):
+            await local_sockets.connect(made, place)
+    except BaseException as error:
+        made.close()
+        if not isinstance(error, OSError):
+            raise
+        if len(places) == 1:
+            raise dialing.not_made(error) from None
+        return await _dial(places[1:], until)
+    return made
 
 
 class SharedConnection:
     """An HTTP/2 connection shared by any number of tasks.
 
     Attributes:
-        established: Done when the server has sent its settings.
+        exchange: The protocol state.
+        established: Done when the server has sent its settings, or the connection has ended.
+        failure: Why the connection ended; None until then.
     """
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        connected: socket.socket,
-        exchange: Exchange[_TaskCall | _TaskStream],
-        on_end: Callable[[SharedConnection], object],
+        self, loop: asyncio.AbstractEventLoop, connected: socket.socket, exchange: Exchange[Any], peers: set[Any]
     ) -> None:
-        """Send the preface on a connected socket. `on_end` is called when the connection closes."""
+        """Send the preface on a connected socket. The connection is a member of `peers` until it ends."""
+        self.exchange = exchange
         self.established: asyncio.Future[None] = loop.create_future()
+        self.failure: Status | str | None = None
         self._loop = loop
         self._socket = connected
-        self._on_end = on_end
-        self._exchange = exchange
+        self._peers = peers
         self._closed_by_server = hangup_check(connected)
         self._readiness = event_loops.readiness(loop)
-        self._ended = self._retired = False
-        self._heard = 0.0  # on the loop's clock
+        self._retired = False
+        self._heard = loop.time()  # on the loop's clock
         self._pinged = False  # since then
         self._keepalive: asyncio.TimerHandle | None = None
         self._outgoing: list[bytes] = []
         self._sent_this_turn = False  # of the loop
         self._blocked = False  # buffered until the socket is writable
+        peers.add(self)
         self._readiness.add_reader(connected, self._read)
-        self._write(self._exchange.preface())
+        self.write(self.exchange.preface())
 
     @property
     def is_open(self) -> bool:
         """Return whether new calls are accepted. Detects a server-side close before the loop does."""
-        if self._ended or self._retired or self._exchange.exhausted or self._closed_by_server():
+        if self.failure or self._retired or self.exchange.exhausted or self._closed_by_server():
             return False
         # A firewall may have silently dropped an idle connection.
-        return bool(self._exchange.calls) or self._loop.time() - self._heard < IDLE_SECONDS
+        return bool(self.exchange.calls) or self._loop.time() - self._heard < dialing.IDLE_SECONDS
 
     async def call(self, headers: bytes, message: bytes, until: float | None) -> bytes | Status:
         """Send a request and return the response message, or the status that the server sent instead.
@@ -292,47 +229,39 @@ class SharedConnection:
                 call.timer.cancel()
             self.cancel(call)
 
-    def start(self, call: _TaskCall | _TaskStream, headers: bytes, message: bytes | None) -> None:
+    def start(self, call: _TaskCall | AsyncRawStream, headers: bytes, message: bytes | None) -> None:
         """Start a call or stream.
 
         Raises:
             Broken: If the connection ended after it was chosen.
         """
-        if self._ended or self._retired:
+        if self.failure or self._retired:
             raise Broken(status.unreached("the connection was closed"), sent=False)
-        self._write(self._exchange.start(call, headers, message))
+        self.write(self.exchange.start(call, headers, message))
         if self._keepalive is None:
             self._heard, self._pinged = self._loop.time(), False
-            self._keepalive = self._loop.call_later(KEEPALIVE_SECONDS, self._keep_alive)
+            self._keepalive = self._loop.call_later(dialing.KEEPALIVE_SECONDS, self._keep_alive)
 
-    def send(self, stream: _TaskStream, message: bytes) -> None:
-        """Send another request on a stream."""
-        self._write(self._exchange.send(stream, message))
-
-    def consumed(self, stream: _TaskStream) -> None:
-        """Record that the reader consumed a stream message."""
-        self._write(self._exchange.consumed(stream))
-
-    def cancel(self, call: _TaskCall | _TaskStream) -> None:
+    def cancel(self, call: _TaskCall | AsyncRawStream) -> None:
         """Cancel a call or stream. Does nothing if it has already finished."""
-        self._write(self._exchange.cancel(call))
+        self.write(self.exchange.cancel(call))
         if self._retired:
             self.retire()
 
     def retire(self) -> None:
         """Stop accepting calls, and close when the last one finishes."""
         self._retired = True
-        if not self._exchange.waiting:
+        if not self.exchange.waiting:
             self.close("the connection is no longer needed")
 
-    def close(self, why: str, code: int = statuses.UNAVAILABLE) -> None:
+    def close(self, why: Status | str) -> None:
         """Immediately fail all calls and streams with this status."""
-        if self._ended:
+        if self.failure:
             return
-        self._ended = True
+        self.failure = why
+        self._peers.discard(self)
         if self._loop.is_closed():  # along with all buffered data
             self._socket.close()
-            self._on_end(self)
             return
         self._readiness.remove_reader(self._socket)
         self._readiness.remove_writer(self._socket)
@@ -342,34 +271,22 @@ class SharedConnection:
         if self._keepalive is not None:
             self._keepalive.cancel()
         if not self.established.done():
-            unreached = status.unreached(why) if code == statuses.UNAVAILABLE else Status(code, why)
-            self.established.set_exception(Broken(unreached, sent=False))
-            self.established.exception()  # mark as retrieved in case it is never awaited
-        for call in self._exchange.waiting:
-            call.fail(Status(code, why))
-        self._on_end(self)
+            self.established.set_result(None)
+        for call in self.exchange.waiting:
+            call.fail(why)
 
     def _read(self) -> None:
         try:
-            data = self._socket.recv(RECEIVE_BYTES)
+            data = self._socket.recv(dialing.RECEIVE_BYTES)
+            if not data:
+                raise Broken(self.exchange.closed)
+            self._heard, self._pinged = self._loop.time(), False
+            self.write(self.exchange.receive(data))
         except BlockingIOError:
             return
-        except OSError as error:
-            self.close(reason(error))
-            return
-        if not data:
-            self.close(self._exchange.closed)
-            return
-        self._heard, self._pinged = self._loop.time(), False
-        try:
-            self._write(self._exchange.receive(data))
-        except ProtocolError as error:
-            self.close(str(error))
-            return
-        except Untrusted as error:
-            self.close(str(error), statuses.UNAUTHENTICATED)
-            return
-        if self._exchange.established and not self.established.done():
+        except (OSError, Broken) as error:
+            self.close(dialing.status_of(error))
+        if self.exchange.established and not self.established.done():
             self.established.set_result(None)
         if self._retired:
             self.retire()
@@ -385,20 +302,20 @@ class SharedConnection:
     def _keep_alive(self) -> None:
         """Send a PING after a long idle period, and close if the previous one was not acknowledged."""
         self._keepalive = None
-        if not self._exchange.calls:
+        if not self.exchange.calls:
             return
         if self._pinged:
             self.close(DEAD_SERVER)
             return
-        wait = KEEPALIVE_SECONDS - (self._loop.time() - self._heard)
+        wait = dialing.KEEPALIVE_SECONDS - (self._loop.time() - self._heard)
         if wait <= 0:
-            self._write(self._exchange.ping())
-            self._pinged, wait = True, KEEPALIVE_TIMEOUT_SECONDS
+            self.write(self.exchange.ping())
+            self._pinged, wait = True, dialing.KEEPALIVE_TIMEOUT_SECONDS
         self._keepalive = self._loop.call_later(wait, self._keep_alive)
 
-    def _write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> None:
         """Send the first write of a loop iteration immediately, and batch the rest."""
-        if not data or self._ended:
+        if not data or self.failure:
             return
         self._outgoing.append(data)
         if not self._sent_this_turn:
@@ -411,9 +328,9 @@ class SharedConnection:
         self._send()
 
     def _send(self) -> None:
-        if not self._outgoing or self._blocked or self._ended:
+        if not self._outgoing or self._blocked or self.failure:
             return
-        data = self._outgoing[0] if len(self._outgoing) == 1 else b"".join(self._outgoing)
+        data = b"".join(self._outgoing)
         self._outgoing.clear()
         try:
             size = self._socket.send(data, SEND_FLAGS)
@@ -434,58 +351,46 @@ class SharedConnection:
         self._send()
 
 
-class AsyncRawStream:
-    """A stream used by a single task."""
+class AsyncRawStream(StreamCall):
+    """A stream read by one task. See `coord._client.http2.transport_threads.RawStream`."""
 
-    def __init__(
-        self,
-        connection: SharedConnection,
-        headers: bytes,
-        message: bytes | None,
-        until: float | None,
-        waker: AsyncWaker,
-    ) -> None:
-        """Open the stream. See `coord._client.http2.transport_threads.RawStream`.
-
-        Raises:
-            Broken: If the connection ended.
-        """
+    def __init__(self, connection: SharedConnection, waker: AsyncWaker, *, open_ended: bool) -> None:
+        super().__init__(open_ended=open_ended)
         self._connection = connection
-        self._stream = _TaskStream(waker, open_ended=message is None)
-        self._until = until
-        connection.start(self._stream, headers, message)
+        self._waker = waker
+        self._failure: Status | str | None = None
 
     def send(self, message: bytes) -> None:
-        """Send another request."""
-        self._connection.send(self._stream, message)
+        self._connection.write(self._connection.exchange.send(self, message))
 
     async def receive(self, until: float | None = None) -> bytes | Status | None:
-        """See `coord._client.http2.transport_threads.RawStream.receive`.
-
-        Raises:
-            Broken: If the connection ended or the stream's deadline passed.
-        """
-        stream = self._stream
-        if not stream.messages and stream.answer is None and stream.failure is None:
-            limits = [each for each in (until, self._until) if each is not None]
-            await stream.waker.wait(min(limits) - now() if limits else None)
-        if stream.messages:
-            message = stream.messages.popleft()
-            self._connection.consumed(stream)
+        if not self.messages and self.answer is None and self._failure is None:
+            await self._waker.wait(None if until is None else until - now())
+        if self.messages:
+            message = self.messages.popleft()
+            self._connection.write(self._connection.exchange.consumed(self))
             return message
-        if stream.answer is not None:
-            return stream.answer
-        if stream.failure is not None:
-            raise Broken(stream.failure, sent=True)
-        if self._until is not None and now() >= self._until:
-            raise Broken(TIMED_OUT, sent=True)
-        return None
+        if self.answer is None and self._failure is not None:
+            raise Broken(self._failure)
+        return self.answer
 
     def cancel(self) -> None:
-        """Close the stream. Idempotent."""
-        self._connection.cancel(self._stream)
-        if self._stream.failure is None:
-            self._stream.fail(Status(statuses.CANCELLED, "the stream was cancelled"))
+        self._connection.cancel(self)
+
+    # --- called by the connection
+
+    def take(self, data: bytes) -> None:
+        super().take(data)
+        if self.messages:
+            self._waker.post()
+
+    def answered(self) -> None:
+        self._waker.post()
+
+    def fail(self, why: Status | str) -> None:
+        """Abort the stream without a status from the server."""
+        self._failure = why
+        self._waker.post()
 
 
 class _TaskCall(UnaryCall):
@@ -503,36 +408,10 @@ class _TaskCall(UnaryCall):
         if not self.future.done():
             self.future.set_result(self.answer or b"")
 
-    def fail(self, why: Status) -> None:
+    def fail(self, why: Status | str) -> None:
         """Fail the call without a response."""
         if not self.future.done():
             self.future.set_exception(Broken(why, sent=self.sent))
-
-
-class _TaskStream(StreamCall):
-    """A stream read by a task."""
-
-    __slots__ = ("failure", "waker")
-
-    def __init__(self, waker: AsyncWaker, *, open_ended: bool) -> None:
-        super().__init__(open_ended=open_ended)
-        self.waker = waker
-        self.failure: Status | None = None
-
-    def take(self, data: bytes) -> None:
-        """Wake the task for each message."""
-        super().take(data)
-        if self.messages:
-            self.waker.post()
-
-    def answered(self) -> None:
-        """Wake the task when the stream ends."""
-        self.waker.post()
-
-    def fail(self, why: Status) -> None:
-        """Abort the stream without a status from the server."""
-        self.failure = why
-        self.waker.post()
 
 
 def _close_all(connections: set[SharedConnection]) -> None:

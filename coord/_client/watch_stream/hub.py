@@ -19,8 +19,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from coord._client._blocking.connection.connection import Connection, Stream
-from coord._client.connection.connection import AsyncConnection, AsyncStream
-from coord._client.connection.state import StreamEnded
+from coord._client.connection.connection import AsyncConnection, AsyncStream, StreamEnded
 from coord._client.http2.waker import Waker
 from coord._client.watch_stream.inbox import Inbox
 from coord._client.watch_stream.machine import (
@@ -189,7 +188,7 @@ class _Hub:
         except CoordError as error:
             self._stream_failed(await self._revive() or error)
             return
-        self._stream, self._login_generation = stream, stream.login_generation
+        self._stream, self._login_generation = stream, stream.attempts.login_generation
         self._step(self._machine.on_open)
 
     async def _revive(self) -> CoordError | None:
@@ -294,7 +293,7 @@ class _Hub:
         self._outgoing.clear()
         if stream is not None:
             if dead:
-                self._connection.core.endpoint_failed(stream.endpoint)
+                self._connection.core.endpoints.failed(stream.attempts.endpoint, clock.now())
                 self._connection.core.silent(self._machine.last_error or Unavailable("the watch stream is silent"))
             stream.cancel()
 

@@ -8,8 +8,9 @@ import pytest
 from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection import state
-from coord._client.connection.retry import Failure
-from coord._client.connection.state import Core, Pending
+from coord._client.connection.retry import Attempts
+from coord._client.connection.state import Core
+from coord._client.http2.exchange import Broken
 from coord._client.settings import Settings
 from coord._core.model import ConnectionState
 from coord._wire import methods, statuses
@@ -23,7 +24,7 @@ CUT_OFF = Status(statuses.CANCELLED, "Channel closed!")
 REFUSED = wire_status.unreached("Connection refused")
 
 
-def closing(*, write: bool) -> tuple[Core, Pending]:
+def closing(*, write: bool) -> tuple[Core, Attempts]:
     """A connection that is closed while a call is in progress."""
     core = Core(Settings((ENDPOINT,)), None)
     pending = core.begin(Call(methods.KV_PUT, None, id, write=write), None, once=False, pinned=None)
@@ -35,7 +36,7 @@ def closing(*, write: bool) -> tuple[Core, Pending]:
 def test_anything_else_ended_with_the_client(write: bool, sent: bool) -> None:
     core, pending = closing(write=write)
     with pytest.raises(ClosedError):
-        core.failed(pending, Failure(CUT_OFF, ENDPOINT, sent))
+        core.failed(pending, Broken(CUT_OFF, sent=sent))
 
 
 def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
@@ -86,7 +87,7 @@ class Asking:
         core = core or self.core
         pending = core.begin(Call(methods.KV_RANGE, None, id), None, once=True, pinned=pinned)
         with pytest.raises(CoordError):
-            core.failed(pending, Failure(status, ENDPOINT))
+            core.failed(pending, Broken(status))
 
     def fail_for(self, seconds: int) -> None:
         """Make one call per second."""

@@ -5,11 +5,8 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-import pytest
-
 from coord._client.address import Endpoint
 from coord._client.connection.endpoints import REST_FIRST, REST_LIMIT, Endpoints
-from coord.errors import UsageError
 
 A, B, C = (Endpoint(name) for name in ("a:1", "b:1", "c:1"))
 
@@ -114,17 +111,3 @@ def test_others() -> None:
     known.failed(B, 0.0)
     assert not known.others(A, 0.0)
     assert known.others(A, REST_FIRST)
-
-
-def test_replacing_keeps_what_is_known() -> None:
-    known = made(A, B)
-    known.failed(A, 0.0)
-    known.choose(0.0)
-    known.replace((A, C))
-    assert known.all == (A, C)
-    assert known.current is None
-    assert known.choose(0.0) == C
-    known.failed(B, 0.0)
-    known.worked(B)
-    with pytest.raises(UsageError):
-        known.replace(())

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import random
 from datetime import timedelta
 
 import pytest
 
+from coord._client import calls
 from coord._client.address import Endpoint
-from coord._client.connection import retry
+from coord._client.connection import retry, state
+from coord._client.connection.history import History
 from coord._client.connection.retry import (
     DELAY_FIRST,
     DELAY_LIMIT,
     MAX_LOGINS,
     TIME_LEFT_MINIMUM,
     Attempts,
-    Failure,
 )
+from coord._client.http2.exchange import Broken
+from coord._client.settings import Settings
 from coord._core.durations import NO_WAIT, Timeout
 from coord._core.model import DEFAULT
-from coord._wire import statuses
+from coord._wire import methods, statuses
 from coord._wire.status import CONNECT_TIMED_OUT, NOT_TRUSTED, unreached
 from coord._wire.statuses import Status
 from coord.errors import (
@@ -43,38 +45,38 @@ class Call:
     """A call with scripted failures."""
 
     def __init__(self, *, write: bool = False, deadline: float | None = 5.0, once: bool = False) -> None:
-        self.attempts = Attempts(deadline=deadline, write=write, once=once, started=0.0)
-        self.rng = random.Random(1)
+        call = calls.Call(methods.KV_PUT, None, id, write=write)
+        self.attempts = Attempts(call, deadline, once, False, A, History().mark, started=0.0)
 
     def fail(
         self, status: Status, now: float = 0.0, *, sent: bool = True, fresh: bool = False, can_login: bool = False
-    ) -> retry.Retry:
-        failure = Failure(status, A, sent, ValueError("original"))
-        return self.attempts.failed(failure, now, self.rng, fresh=fresh, can_login=can_login)
+    ) -> float:
+        """Return the delay before the next attempt."""
+        return self.attempts.failed(Broken(status, sent=sent), now, fresh=fresh, can_login=can_login)
 
 
 @pytest.mark.parametrize("status", [REFUSED, RESET, statuses.TIMED_OUT, statuses.LEADER_CHANGED, statuses.NO_LEADER])
 def test_reads_are_retried(status: Status) -> None:
-    assert Call().fail(status).delay > 0
+    assert Call().fail(status) > 0
 
 
 @pytest.mark.parametrize("status", [REFUSED, statuses.NO_LEADER, statuses.TOO_MANY_REQUESTS])
 def test_writes_that_were_not_executed_are_retried(status: Status) -> None:
-    assert Call(write=True).fail(status).delay > 0
+    assert Call(write=True).fail(status) > 0
 
 
 @pytest.mark.parametrize("status", [RESET, DEADLINE, statuses.TIMED_OUT, statuses.LEADER_CHANGED, statuses.STOPPED])
 def test_writes_that_may_have_been_executed_are_not_retried(status: Status) -> None:
     with pytest.raises(OutcomeUnknown) as caught:
         Call(write=True).fail(status)
-    assert isinstance(caught.value.__cause__, ValueError)
+    assert isinstance(caught.value.__cause__, Broken)
     assert caught.value.endpoint == "a:1"
     assert caught.value.attempts == 1
 
 
 def test_writes_that_were_not_sent_are_retried() -> None:
-    assert Call(write=True).fail(CONNECT_TIMED_OUT, sent=False).delay > 0
-    assert Call(write=True).fail(RESET, sent=False).delay > 0
+    assert Call(write=True).fail(CONNECT_TIMED_OUT, sent=False) > 0
+    assert Call(write=True).fail(RESET, sent=False) > 0
 
 
 @pytest.mark.parametrize("write", [False, True])
@@ -87,30 +89,30 @@ def test_delays_grow_with_jitter_up_to_a_limit() -> None:
     call = Call(deadline=None)
     longest = DELAY_FIRST
     for _ in range(20):
-        delay = call.fail(REFUSED).delay
+        delay = call.fail(REFUSED)
         assert longest / 2 <= delay <= longest * 1.5
         longest = min(DELAY_LIMIT, longest * 2)
 
 
 def test_another_endpoint_is_tried_immediately() -> None:
     call = Call()
-    assert call.fail(REFUSED, fresh=True).delay == 0
+    assert call.fail(REFUSED, fresh=True) == 0
     assert call.attempts.avoid == {A}
-    assert call.fail(REFUSED, fresh=False).delay > 0
+    assert call.fail(REFUSED, fresh=False) > 0
     assert call.attempts.avoid == set(), "a new round begins"
 
 
 def test_a_rejected_certificate_ends_the_call_unless_there_are_other_endpoints() -> None:
     untrusted = Status(statuses.UNAUTHENTICATED, f"{NOT_TRUSTED}certificate has expired")
     call = Call(deadline=None)
-    assert call.fail(untrusted, fresh=True).delay == 0
+    assert call.fail(untrusted, fresh=True) == 0
     with pytest.raises(CertificateError, match="certificate has expired"):
         call.fail(untrusted)
 
 
 def test_a_busy_server_is_tried_again() -> None:
     call = Call()
-    assert call.fail(statuses.TOO_MANY_REQUESTS, fresh=True).delay > 0
+    assert call.fail(statuses.TOO_MANY_REQUESTS, fresh=True) > 0
     assert call.attempts.avoid == set()
 
 
@@ -138,7 +140,7 @@ def test_the_wait_leaves_time_for_the_attempt() -> None:
     call = Call(deadline=5.0)
     for _ in range(10):
         call.fail(REFUSED, 0.0)
-    assert call.fail(REFUSED, 4.9).delay <= 0.05 + 1e-9
+    assert call.fail(REFUSED, 4.9) <= 0.05 + 1e-9
 
 
 def test_no_deadline() -> None:
@@ -151,9 +153,7 @@ def test_a_stale_token_is_replaced_immediately() -> None:
     """The request was not executed, so a write can be sent again too, even with a single attempt."""
     call = Call(write=True, once=True)
     for _ in range(MAX_LOGINS):
-        verdict = call.fail(statuses.INVALID_AUTH_TOKEN, can_login=True)
-        assert verdict.login
-        assert verdict.delay == 0
+        assert call.fail(statuses.INVALID_AUTH_TOKEN, can_login=True) == 0
     with pytest.raises(AuthenticationFailed):
         call.fail(statuses.INVALID_AUTH_TOKEN, can_login=True)
 
@@ -163,19 +163,14 @@ def test_no_token_without_a_user() -> None:
         Call().fail(statuses.USER_EMPTY, can_login=False)
 
 
-def test_reads_leave_time_for_other_endpoints() -> None:
-    read = Call(deadline=10.0).attempts
-    assert read.until(0.0, others=True) == 5.0
-    assert read.until(5.0, others=True) == 7.5
-    assert read.until(9.9, others=True) == 10.0
-    assert read.until(0.0, others=False) == 10.0
-    write = Call(deadline=10.0, write=True).attempts
-    assert write.until(0.0, others=True) == 10.0, "its outcome would be unknown without need"
-    assert write.connect_until(1.0, others=True) == 4.0
-    assert write.connect_until(1.0, others=False) == 10.0
-    forever = Call(deadline=None).attempts
-    assert forever.until(0.0, others=True) is None
-    assert forever.connect_until(0.0, others=True) is None
+def test_a_step_leaves_time_for_other_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    def until(now: float, *endpoints: Endpoint, deadline: float | None = 10.0) -> float | None:
+        monkeypatch.setattr(state, "now", lambda: now)
+        return state.Core(Settings(endpoints), None).until(Call(deadline=deadline).attempts, 0.5)
+
+    assert [until(now, A, B) for now in (0.0, 5.0, 9.9)] == [5.0, 7.5, 10.0]
+    assert until(0.0, A) == 10.0
+    assert until(0.0, A, B, deadline=None) is None
 
 
 def test_unanswered_attempts_are_counted() -> None:
@@ -215,13 +210,3 @@ def test_invalid_timeouts(timeout: object) -> None:
 
 def test_a_default_without_a_limit() -> None:
     assert retry.limits(DEFAULT, None, 100.0) == (None, False)
-
-
-def test_failures_know_whether_there_was_a_response() -> None:
-    assert Failure(statuses.COMPACTED, A).answered
-    assert Failure(Status(12, "no health service"), A).answered
-    assert not Failure(RESET, A).answered
-    assert not Failure(DEADLINE, A).answered
-    assert Failure(RESET, A).reached
-    assert not Failure(REFUSED, A).reached
-    assert not Failure(CONNECT_TIMED_OUT, A, sent=False).reached

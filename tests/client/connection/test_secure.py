@@ -34,7 +34,7 @@ PATH = "/service/Method"
 def in_a_thread(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     calls = Pool(endpoint, tls)
     try:
-        return calls.call(PATH, message, now() + 20, None)
+        return calls.call(PATH, message, now() + 20, ())
     finally:
         calls.close()
 
@@ -43,7 +43,7 @@ def in_a_task(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     async def main() -> Any:
         calls = AsyncPool(endpoint, tls)
         try:
-            return await calls.call(PATH, message, now() + 20, None)
+            return await calls.call(PATH, message, now() + 20, ())
         finally:
             calls.close()
 
@@ -170,10 +170,10 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     with serving(authority.issue("server")) as server:
         calls = Pool(server.endpoint, Tls(ca=ca))
         with pytest.raises(Broken, match="not trusted"):
-            calls.call(PATH, b"", now() + 20, None)
+            calls.call(PATH, b"", now() + 20, ())
         ca.write_bytes(authority.ca.read_bytes())
         os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps
-        assert calls.call(PATH, b"", now() + 20, None) == b""
+        assert calls.call(PATH, b"", now() + 20, ()) == b""
         calls.close()
 
 

@@ -11,10 +11,13 @@ from typing import Any
 import pytest
 
 from coord import Client
+from coord._client._blocking.connection import connection as blocking_connections
 from coord._client.client import AsyncClient
+from coord._client.connection import connection as connections
 from coord._wire import methods
-from coord.errors import ClosedError, CoordError, OutcomeUnknown, Unavailable
-from tests.client.answering import Answering
+from coord.errors import CallTimeout, ClosedError, CoordError, OutcomeUnknown, Unavailable
+from tests.client.answering import Answering, Connection
+from tests.support.any_client import KINDS, any_client
 
 SECONDS = 20.0
 
@@ -108,3 +111,35 @@ def test_a_connection_that_ends_is_a_failure_of_the_stream(server: Answering) ->
     asyncio.run(main())
     with Client(server.address) as client, pytest.raises(Unavailable):
         list(client._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request()))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_write_is_sent_to_a_frozen_server_on_an_idle_connection(
+    server: Answering, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.answer = Connection.say
+    with any_client(kind, server.address) as f:
+        f.do(f.client.put("k", "v"))
+        server.deaf = True
+        for module in (connections, blocking_connections):
+            monkeypatch.setattr(module, "IDLE_SECONDS", -1)
+        with pytest.raises(CallTimeout, match="not made in time"):
+            f.do(f.client.put("k", "v", timeout=0.1))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_request_that_the_server_did_not_take_is_sent_again(server: Answering, kind: str) -> None:
+    """Some servers close a connection after a number of requests, when the next one is already in flight."""
+
+    def refuse_once(connection: Connection, stream_id: int) -> None:
+        server.answer = Connection.say
+        connection.refuse(stream_id)
+
+    server.answer = refuse_once
+    with any_client(kind, server.address) as f:
+        f.do(f.client.put("k", "v", timeout=0))
+
+
+def test_a_snapshot_times_out(server: Answering, tmp_path: Path) -> None:
+    with Client(server.address) as client, pytest.raises(CallTimeout):
+        client.maintenance.snapshot(tmp_path / "backup", timeout=0.1)

@@ -11,26 +11,35 @@ from typing import Any
 
 import pytest
 
-from coord._client.http2 import dialing
+from coord._client.http2 import dialing, transport_asyncio
 from coord._client.http2.dialing import Address
-from coord._client.http2.exchange import TimedOut, reason
-from coord._client.http2.transport_threads import Connector
+from coord._client.http2.exchange import Broken, Exchange
+from coord._client.http2.transport_threads import PooledConnection
 from coord._core.clock import now
 from coord._core.waiting import Mailbox
 
 Dial = Callable[[str], socket.socket]
 
 
+def looked_up(address: Address) -> list[dialing.SocketAddress]:
+    box = Mailbox()
+    while (places := address.look(box)) is None:
+        assert box.wait(20)
+    return places
+
+
+def reason(error: OSError) -> str:
+    return dialing.status_of(error).text
+
+
 def in_a_thread(address: str) -> socket.socket:
-    connector, until = Connector(), now() + 20
-    return connector.connect(connector.find(Address(address), until), until).dup()  # the connector closes its own
+    connection = PooledConnection(Exchange())
+    connection._dial(looked_up(Address(address)), now() + 20)
+    return connection._socket.dup()  # the connection closes its own
 
 
 def in_a_task(address: str) -> socket.socket:
-    async def main() -> socket.socket:
-        return await dialing.connect(await Address(address).find(), 20)
-
-    return asyncio.run(main())
+    return asyncio.run(transport_asyncio._dial(looked_up(Address(address)), now() + 20))
 
 
 @pytest.fixture(params=[in_a_thread, in_a_task])
@@ -116,8 +125,8 @@ def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) 
     names.found["slow.test"] = ["127.0.0.1"]
     address = Address("slow.test:1")
     for _ in range(3):
-        with pytest.raises(TimedOut):
-            Connector().find(address, now() + 0.01)
+        with pytest.raises(Broken, match="Deadline"):
+            PooledConnection(Exchange()).open(address, now() + 0.01)
     box = Mailbox()
     assert address.look(box) is None
     names.go.set()
@@ -125,7 +134,7 @@ def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) 
     assert address.look(box) == [(socket.AF_INET, ("127.0.0.1", 1))]
     assert names.asked == 1
     monkeypatch.setattr(dialing, "_LOOKUP_VALID_SECONDS", -1.0)
-    assert Connector().find(address, now() + 20)
+    assert looked_up(address)
     assert names.asked > 1
 
 
@@ -142,10 +151,10 @@ def test_a_lookup_without_a_thread(names: Names, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.usefixtures("names")
 def test_a_lookup_can_be_interrupted() -> None:
-    connector = Connector()
-    threading.Timer(0.01, connector.abort).start()
-    with pytest.raises(OSError, match="closed"):
-        connector.find(Address("slow.test:1"), None)
+    connection = PooledConnection(Exchange())
+    threading.Timer(0.01, connection.abort).start()
+    with pytest.raises(Broken, match="closed"):
+        connection.open(Address("slow.test:1"), None)
 
 
 def test_ipv6_addresses() -> None:

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from coord._client.address import Endpoint
-from coord._client.http2 import exchange, transport_asyncio
-from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2 import dialing
+from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._core.clock import now
 from coord._wire import status, statuses
+from coord.errors import ClosedError
 from tests.client.answering import Answering, Connection
 
 SECONDS = 20.0
@@ -45,7 +46,7 @@ def run(server: Answering, main: Callable[[AsyncPool], Awaitable[Any]]) -> None:
 
 
 async def call(calls: AsyncPool, message: bytes = b"", seconds: float | None = SECONDS) -> Any:
-    return await calls.call("/service/Method", message, None if seconds is None else now() + seconds, None)
+    return await calls.call("/service/Method", message, None if seconds is None else now() + seconds, ())
 
 
 async def heard(server: Answering) -> None:
@@ -71,7 +72,7 @@ def test_a_connection_that_was_closed_meanwhile(server: Answering) -> None:
 
 def test_a_server_that_takes_connections_and_says_nothing(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
     server.greets = False
-    monkeypatch.setattr(transport_asyncio, "CONNECT_SECONDS", 0.3)
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
 
     async def main(calls: AsyncPool) -> None:
         with pytest.raises(Broken, match="not made in time") as caught:
@@ -135,34 +136,9 @@ def test_a_connection_that_was_silent_for_long(server: Answering) -> None:
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         assert calls._connection is not None
-        calls._connection._heard -= exchange.IDLE_SECONDS + 1
+        calls._connection._heard -= dialing.IDLE_SECONDS + 1
         await call(calls)
         assert len(server.connections) == 2
-
-    run(server, main)
-
-
-def test_a_frozen_server_on_an_open_connection(server: Answering) -> None:
-    async def main(calls: AsyncPool) -> None:
-        await calls.connect(None)
-        await calls.connect(now() + SECONDS)
-        server.deaf = True
-        with pytest.raises(Broken, match="not made in time") as caught:
-            await calls.connect(now() + 0.05)
-        assert not caught.value.sent
-
-    run(server, main)
-
-
-def test_a_server_that_says_goodbye_to_a_request(server: Answering) -> None:
-    def refuse_once(connection: Connection, stream_id: int) -> None:
-        server.answer = Connection.say
-        connection.refuse(stream_id)
-
-    server.answer = refuse_once
-
-    async def main(calls: AsyncPool) -> None:
-        assert await call(calls) == b""
 
     run(server, main)
 
@@ -208,7 +184,7 @@ def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
         asked = asyncio.create_task(call(calls))
         await asyncio.sleep(0)
         assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
-        calls._connection._write(b"something")
+        calls._connection.write(b"something")
         assert await asked == b"yes"
 
     run(server, main)
@@ -251,7 +227,7 @@ def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering) -
 
 
 def test_a_server_that_is_slow_and_lives(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_asyncio, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     server.answer = silent
 
     async def main(calls: AsyncPool) -> None:
@@ -262,8 +238,8 @@ def test_a_server_that_is_slow_and_lives(server: Answering, monkeypatch: pytest.
 
 
 def test_a_server_that_is_gone_without_a_word(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_asyncio, "KEEPALIVE_SECONDS", 0.0)
-    monkeypatch.setattr(transport_asyncio, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
 
     async def main(calls: AsyncPool) -> None:
         await call(calls)
@@ -284,7 +260,7 @@ def test_closing_ends_what_waits(server: Answering) -> None:
         calls.close()
         with pytest.raises(Broken):
             await waits
-        with pytest.raises(ClientClosed):
+        with pytest.raises(ClosedError):
             await call(calls)
 
     run(server, main)
@@ -299,7 +275,7 @@ def test_closing_ends_who_waits_for_a_connection(server: Answering) -> None:
             await asyncio.sleep(0.001)
         calls.close()
         for each in await asyncio.gather(*waits, return_exceptions=True):
-            assert isinstance(each, ClientClosed)
+            assert isinstance(each, ClosedError)
 
     run(server, main)
 
@@ -343,6 +319,6 @@ def test_a_call_that_is_cancelled_at_any_moment(server: Answering) -> None:
             await asyncio.wait([task])
         assert await call(calls) == b""
         assert calls._connection is not None
-        assert not calls._connection._exchange.waiting
+        assert not calls._connection.exchange.waiting
 
     run(server, main)

@@ -16,13 +16,14 @@ from typing import Any
 import pytest
 
 from coord._client.address import Endpoint
-from coord._client.http2 import exchange, transport_threads
-from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2 import dialing, transport_threads
+from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_threads import Pool, PooledConnection
 from coord._client.http2.waker import Waker
 from coord._core import fork, waiting
 from coord._core.clock import now
-from coord._wire import status, statuses
+from coord._wire import statuses
+from coord.errors import ClosedError
 from tests.client.answering import Answering, Connection
 from tests.client.interrupts import everywhere
 
@@ -48,7 +49,7 @@ def calls(server: Answering) -> Iterator[Pool]:
 
 
 def call(calls: Pool, message: bytes = b"", seconds: float | None = 20) -> Any:
-    return calls.call(PATH, message, None if seconds is None else now() + seconds, None)
+    return calls.call(PATH, message, None if seconds is None else now() + seconds, ())
 
 
 class InterruptedByTest(Exception):
@@ -67,7 +68,7 @@ class Calling:
     def _run(self) -> None:
         try:
             self.answer = call(*self._work)
-        except (Broken, ClientClosed) as error:
+        except (Broken, ClosedError) as error:
             self.answer = error
 
     def end(self) -> Any:
@@ -93,11 +94,11 @@ def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) 
     pipes = [calls._connect(now() + 20) for _ in range(5)]
     for each in pipes:
         calls._give_back(each)
-        each.used -= exchange.IDLE_SECONDS + 1
+        each.used -= dialing.IDLE_SECONDS + 1
     pipes[4].used = now()
     assert call(calls) == b""
-    assert [each.connector for each in calls._idle] == [pipes[4].connector]
-    pipes[4].used -= exchange.IDLE_SECONDS + 1
+    assert [*calls._idle] == [pipes[4]]
+    pipes[4].used -= dialing.IDLE_SECONDS + 1
     assert call(calls) == b""
     assert len(server.connections) == 6
 
@@ -115,12 +116,12 @@ def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) 
 def test_a_server_that_takes_connections_and_says_nothing(
     server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchange, "CONNECT_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.greets = False
     with pytest.raises(Broken, match="does not respond") as caught:
         call(calls, seconds=None)
     assert not caught.value.sent
-    assert not calls._open_connectors()
+    assert not calls._open_connections()
 
 
 def test_a_conversation(server: Answering, calls: Pool) -> None:
@@ -128,7 +129,7 @@ def test_a_conversation(server: Answering, calls: Pool) -> None:
     server.converses = True
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"%d" % connection.requests)
 
-    def call_on_stream(metadata: Any = None) -> Any:
+    def call_on_stream(metadata: Any = ()) -> Any:
         return calls.call_on_stream(PATH, b"", now() + 20, metadata)
 
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
@@ -138,7 +139,7 @@ def test_a_conversation(server: Answering, calls: Pool) -> None:
     assert call_on_stream((("token", "new"),)) == b"1"
     server.answer = silent
     with pytest.raises(Broken, match="Deadline"):
-        calls.call_on_stream(PATH, b"", now() + 0.05, None)
+        calls.call_on_stream(PATH, b"", now() + 0.05, ())
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"after")
     assert call_on_stream() == b"after"
 
@@ -147,12 +148,12 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
     server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: while threads waiting for locks kept sending requests, a frozen server went undetected."""
-    monkeypatch.setattr(transport_threads, "KEEPALIVE_SECONDS", 0.0)
-    monkeypatch.setattr(transport_threads, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
     waker = Waker()
     call(calls)
     server.deaf = True
-    stream = calls.stream(PATH, None, deadline=now() + 20, until=None, metadata=None, waker=waker)
+    stream = calls.stream(PATH, None, now() + 20, (), waker)
 
     def read() -> None:
         while True:
@@ -170,7 +171,7 @@ def test_a_time_that_ends(server: Answering, calls: Pool) -> None:
         call(calls, seconds=0.1)
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
     assert caught.value.sent
-    assert not calls._open_connectors(), "the server learns of it by the end of the connection"
+    assert not calls._open_connections(), "the server learns of it by the end of the connection"
 
 
 def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering, calls: Pool) -> None:
@@ -195,30 +196,6 @@ def test_one_that_takes_too_long_costs_the_others_nothing(server: Answering, cal
     assert len(server.connections) == 5
 
 
-def test_an_idle_connection_to_a_frozen_server(server: Answering, calls: Pool) -> None:
-    call(calls)
-    server.deaf = True
-    with pytest.raises(Broken, match="not made in time") as caught:
-        calls.connect(now() + 0.05)
-    assert not caught.value.sent
-    assert not calls._open_connectors()
-
-
-def test_a_server_that_says_goodbye_to_a_request(server: Answering, calls: Pool) -> None:
-    """Some servers close a connection after a number of requests, when the next one is already in flight."""
-    server.answer = Connection.refuse
-    call_ends = Calling(calls)
-    assert call_ends.end() == status.NOT_TAKEN
-    assert server.connections[0].requests == 2
-
-    def refuse_once(connection: Connection, stream_id: int) -> None:
-        server.answer = Connection.say
-        connection.refuse(stream_id)
-
-    server.answer = refuse_once
-    assert call(calls) == b""
-
-
 def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Pool) -> None:
     """The client's reply to a later PING may hit a closed connection."""
 
@@ -229,7 +206,7 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Po
     server.answer = answer
     for _ in range(3):
         assert call(calls) == b"yes"
-    assert not calls._open_connectors()
+    assert not calls._open_connections()
 
 
 @pytest.mark.parametrize("seconds", [None, 20])
@@ -247,7 +224,7 @@ def test_a_time_limit_of_the_programs_own(server: Answering, calls: Pool, second
             call(calls, seconds=seconds)
     finally:
         signal.signal(signal.SIGALRM, before)
-    assert not calls._open_connectors()
+    assert not calls._open_connections()
 
 
 def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None:
@@ -285,7 +262,7 @@ def test_a_server_that_never_pauses(server: Answering, calls: Pool) -> None:
 
 
 def test_a_server_that_is_slow_and_lives(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_threads, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     server.answer = silent
     waits = Calling(calls, seconds=0.5)
@@ -293,8 +270,8 @@ def test_a_server_that_is_slow_and_lives(server: Answering, calls: Pool, monkeyp
 
 
 def test_a_server_that_is_gone_without_a_word(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_threads, "KEEPALIVE_SECONDS", 0.0)
-    monkeypatch.setattr(transport_threads, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     call(calls)
     server.deaf = True
@@ -309,9 +286,9 @@ def test_closing_ends_what_waits(server: Answering, calls: Pool) -> None:
     assert server.asked.wait(20)
     calls.close()
     assert isinstance(waits.end(), Broken)
-    with pytest.raises(ClientClosed):
+    with pytest.raises(ClosedError):
         call(calls)
-    assert not calls._open_connectors()
+    assert not calls._open_connections()
 
 
 def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
@@ -324,9 +301,9 @@ def test_a_call_during_another(server: Answering) -> None:
     for interrupt in everywhere(transport_threads):
         calls = Pool(server.endpoint)
         interrupt.during(partial(call, calls), partial(call, calls))
-        assert {each.connector for each in calls._idle} == set(calls._open_connectors())
+        assert set(calls._idle) == set(calls._open_connections())
         calls.close()
-        assert not calls._open_connectors()
+        assert not calls._open_connections()
 
 
 def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> None:
@@ -342,7 +319,7 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> N
 
         interrupt.during(work, interrupted)
         gc.collect(0)
-        assert {each.connector for each in calls._idle} == set(calls._open_connectors())
+        assert set(calls._idle) == set(calls._open_connections())
         assert call(calls) == b""
         calls.close()
 
@@ -354,19 +331,19 @@ def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
         def work(calls: Pool = calls) -> None:
             try:
                 call(calls)
-            except (Broken, ClientClosed):
+            except (Broken, ClosedError):
                 assert calls.closed
 
         interrupt.during(work, calls.close)
         calls.close()
-        assert not calls._open_connectors()
+        assert not calls._open_connections()
 
 
 def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answering, calls: Pool) -> None:
     server.answer = silent
     pipe_used = calls._connect(None)
     copy = os.dup(pipe_used._socket.fileno())
-    pipe_used.connector.close()
+    pipe_used.close()
     server.connections[0].ended.acquire(timeout=20)
     os.close(copy)
 
@@ -378,8 +355,8 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     copy = os.dup(parents._socket.fileno())  # as the parent has one
     monkeypatch.setattr(fork, "generation", fork.generation + 1)
     with pytest.raises(Broken, match="forked"):
-        parents.call(calls._dialer.headers.of(PATH, None, None), b"", now() + 20)
-    parents.connector.close()
+        parents.call(calls.headers(PATH, None, ()), b"", now() + 20)
+    parents.close()
     parents._socket.close()  # as the fork hook does
     os.write(copy, parents.exchange.ping())
     os.close(copy)
@@ -390,9 +367,9 @@ def test_a_broken_connection_sends_no_signal(server: Answering, calls: Pool) -> 
     used = calls._connect(None)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored
     try:
-        used.connector.abort()
+        used.abort()
         with pytest.raises(Broken, match=r"Broken pipe|reset by peer"):
-            used.call(calls._dialer.headers.of(PATH, None, None), b"", now() + 20)
+            used.call(calls.headers(PATH, None, ()), b"", now() + 20)
         assert signal.SIGPIPE not in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPIPE})

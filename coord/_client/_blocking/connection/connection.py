@@ -3,34 +3,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any
+import time
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 from coord._client.address import Endpoint
 from coord._client.calls import Call, no_result
-from coord._client.connection.connection import T, _Owner
+from coord._client.connection.connection import CONNECT_SHARE, READ_SHARE, StreamEnded, T, _Owner, _parse
 from coord._client.connection.history import History
-from coord._client.connection.retry import Failure
-from coord._client.connection.state import (
-    Core,
-    Failed,
-    Pending,
-    StreamEnded,
-    TryAgain,
-    no_answer,
-    read_response,
-    requested_delay,
-)
-from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
+from coord._client.connection.retry import Attempts
+from coord._client.connection.state import Core
+from coord._client.http2 import dialing
+from coord._client.http2.dialing import IDLE_SECONDS, TIMED_OUT, Metadata
+from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_threads import Pool, RawStream, Waker
 from coord._client.settings import Settings
 from coord._core import events
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, acquire_lock, in_thread, mutex
-from coord._wire import methods, status
+from coord._wire import methods, status, statuses
 from coord._wire.methods import Method
-from coord._wire.statuses import AUTH_FAILED, UNAVAILABLE, Status
-from coord.errors import ClosedError, CoordError
+from coord._wire.statuses import Status
+from coord.errors import ClosedError
 
 
 class Connection(_Owner):
@@ -51,6 +45,7 @@ class Connection(_Owner):
         unreachable: Callable[[float | None], None] | None = None,
     ) -> None:
         self.core = Core(settings, history)
+        self.history = self.core.history
         self._unreachable = unreachable
         self._reset()
 
@@ -59,14 +54,6 @@ class Connection(_Owner):
         self._pauses: set[Mailbox] = set()
         self._login_lock = self._new_lock()
         self._revive_lock = mutex()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.core.describe()}>"
-
-    @property
-    def history(self) -> History:
-        """The cluster state observed so far."""
-        return self.core.history
 
     def unary(
         self, call: Call[T], *, deadline: float | None, once: bool = False, endpoint: Endpoint | None = None
@@ -89,20 +76,22 @@ class Connection(_Owner):
             UsageError: If the connection is bound to another event loop.
         """
         self._check_owner()
-        pending = self.core.begin(call, deadline, once=once, pinned=endpoint)
+        attempts = self.core.begin(call, deadline, once=once, pinned=endpoint)
+        error: BaseException | None = None
         try:
-            try:
-                # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
-                result = call.read(self._attempt(pending))
-            except TryAgain as failed:
-                result = self._try_again(pending, failed.delay)
-        except BaseException as error:
-            if events.listeners:
-                pending.emit_end(error)
+            while True:
+                try:
+                    return call.read(self._attempt(attempts))
+                except Broken as failure:
+                    self._before_retry(attempts, failure)
+        except BaseException as raised:
+            error = raised
             raise
-        if events.listeners:
-            pending.emit_end(None)
-        return result
+        finally:
+            if events.listeners:
+                seconds = now() - attempts.started
+                events.emit(events.CallEnded(call.method.name, attempts.endpoint.address, seconds, error))
+            del error  # its traceback references this frame
 
     def open_stream(
         self,
@@ -110,8 +99,7 @@ class Connection(_Owner):
         request: Any = None,
         *,
         deadline: float | None = None,
-        until: float | None = None,
-        metadata: tuple[tuple[str, str], ...] = (),
+        metadata: Metadata = (),
         endpoint: Endpoint | None = None,
         waker: Waker | None = None,
     ) -> Stream:
@@ -121,7 +109,6 @@ class Connection(_Owner):
             method: The entry in the method table.
             request: The request of a server stream, or None for a bidirectional stream.
             deadline: Deadline for connecting and logging in.
-            until: Deadline for the whole stream, or None for no limit.
             metadata: Sent in addition to the token.
             endpoint: Use only this endpoint.
             waker: Posting to it interrupts `Stream.receive`.
@@ -130,29 +117,18 @@ class Connection(_Owner):
             CoordError: If connecting or logging in timed out.
         """
         self._check_owner()
-        call: Call[Any] = Call(method, request, no_result)
-        pending = self.core.begin(call, deadline, once=True, pinned=endpoint)
-        chosen = self.core.choose(pending)
-        pool = self._pools.get(chosen) or self._pool(chosen)
+        attempts = self.core.begin(Call(method, request, no_result), deadline, once=True, pinned=endpoint)
+        pool = self._pool(attempts.endpoint)
+        message = None if request is None else request.SerializeToString()
         try:
             if not pool.ready:
-                self._connect(pool, pending)
-            token = None if self.core.anonymous else self._token(pool, pending)
-            opened = pool.stream(
-                method.path,
-                None if request is None else request.SerializeToString(),
-                deadline=self.core.connect_until(pending, pool.endpoint),
-                until=until,
-                metadata=(*metadata, *(token or ())),
-                waker=waker,
-            )
-        except Failed as failed:
-            raise self.core.ended(pending, failed.failure) from failed.failure.cause
-        except Broken as broken:
-            raise self.core.ended(pending, no_answer(broken, pool.endpoint).failure) from broken
-        except ClientClosed as error:
-            raise ClosedError("the client was closed during the call") from error
-        return Stream(self, method, opened, pool, pending.login_generation)
+                self._connect(pool, attempts)
+            metadata += self._token(pool, attempts)
+            opened = pool.stream(method.path, message, self.core.until(attempts, CONNECT_SHARE), metadata, waker)
+        except Broken as failure:
+            self.core.report(attempts, failure)
+            attempts.give_up(failure, now())
+        return Stream(self.core, attempts, opened, pool)
 
     def close(self) -> None:
         """Fail all calls and streams with `ClosedError`. Idempotent.
@@ -168,143 +144,133 @@ class Connection(_Owner):
         for pool in tuple(self._pools.values()):
             pool.close()
 
-    def _try_again(self, pending: Pending, delay: float) -> Any:
-        """Retry the call, starting after `delay` seconds, and return its result."""
-        import tenacity  # deferred: it imports Tornado if that is installed
-
-        self._pause(delay)
-        for attempt in tenacity.Retrying(
-            retry=tenacity.retry_if_exception_type(TryAgain),
-            wait=requested_delay,
-            sleep=lambda seconds: self._pause(seconds),  # noqa: PLW0108  # a method would become a program
-            reraise=True,
-        ):
-            with attempt:
-                return pending.call.read(self._attempt(pending))
-        raise AssertionError("tenacity raises the last error")
-
-    def _attempt(self, pending: Pending) -> Any:
+    def _attempt(self, attempts: Attempts) -> Any:
         """Send the request once and return the response message.
 
         Raises:
-            TryAgain: If another attempt may succeed.
+            Broken: If there is none.
+        """
+        core, call = self.core, attempts.call
+        pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
+        if not pool.ready or now() - pool.used > IDLE_SECONDS:
+            self._connect(pool, attempts)
+        metadata = call.metadata if core.login.user is None else call.metadata + self._token(pool, attempts)
+        until = attempts.deadline if call.write else core.until(attempts, READ_SHARE)
+        response = self._exchange(pool, call.method, call.request, until, metadata)
+        pool.used = now()
+        if not pool.ready:
+            core.worked(pool)
+        core.answered(attempts, response)
+        return response
+
+    def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+        """Wait until the next attempt is due, and choose its endpoint.
+
+        Raises:
             CoordError: If the call has failed.
         """
-        endpoint = pending.endpoint = self.core.choose(pending)
-        pool = self._pools.get(endpoint) or self._pool(endpoint)
-        call = pending.call
-        try:
-            if not pool.ready or now() - pool.used > IDLE_SECONDS:
-                self._connect(pool, pending)
-            token = None if self.core.anonymous else self._token(pool, pending)
-            if call.metadata:
-                token = (*call.metadata, *(token or ()))
-            until = pending.deadline if call.write else self.core.answer_until(pending, endpoint)
-            response = self._exchange(pool, call.method, call.request, until, token)
-        except Failed as failed:
-            failure = failed.failure
-        except ClientClosed as error:  # nothing was sent
-            raise ClosedError("the client was closed during the call") from error
-        else:
-            pool.used = now()
-            if not pool.ready:
-                self._worked(pool)
-            self.core.answered(pending, response)
-            return response
-        retry = self.core.failed(pending, failure)
+        delay = self.core.failed(attempts, failure)
         if events.listeners:
-            events.emit(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
-        if not failure.reached:
-            self.revive(pending.deadline)
-        raise TryAgain(retry.delay) from failure.cause
+            events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
+        if not (failure.sent and status.row(failure.status).reached):
+            self.revive(attempts.deadline)
+        self._pause(delay)
+        if not attempts.pinned:
+            attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
 
     def _pool(self, endpoint: Endpoint) -> Pool:
-        self.core.check_open()
-        pool = self._pools.setdefault(endpoint, Pool(endpoint, self.core.settings.tls))
+        pool = self._pools.get(endpoint) or self._pools.setdefault(endpoint, Pool(endpoint, self.core.settings.tls))
         if self.core.closed:
             pool.close()  # close() may not have seen it
         return pool
 
-    def _connect(self, pool: Pool, pending: Pending) -> None:
-        """Connect before sending anything, with a shorter timeout that leaves time to try other endpoints.
+    def _connect(self, pool: Pool, attempts: Attempts) -> None:
+        """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Failed: If connecting fails.
-            ClientClosed: If the client was closed.
+            Broken: If it does not.
         """
-        try:
-            pool.connect(self.core.connect_until(pending, pool.endpoint))
-        except Broken as broken:
-            raise no_answer(broken, pool.endpoint) from broken
-        self._worked(pool)
+        until = self.core.until(attempts, CONNECT_SHARE)
+        if not pool.connect(until):
+            try:
+                answer = pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until), ())
+            except Broken as failure:
+                pool.drop_idle()
+                raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
+            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != status.NOT_TAKEN:
+                raise Broken(status.unreached(answer.text), sent=False)  # from a proxy that cannot reach the server
+        self.core.worked(pool)
 
     def _exchange(self, pool: Pool, method: Method, request: Any, until: float | None, token: Any) -> Any:
+        ask = pool.call_on_stream if method.kind is methods.Kind.BIDI else pool.call
+        message = request.SerializeToString()
         try:
-            ask = pool.call_on_stream if method.kind is methods.Kind.BIDI else pool.call
-            answer = ask(method.path, request.SerializeToString(), until, token)
-        except Broken as broken:
-            self._distrust(pool, broken)
-            raise no_answer(broken, pool.endpoint) from broken
-        if isinstance(answer, Status) and answer.code == UNAVAILABLE:
+            answer = ask(method.path, message, until, token)
+            if answer is status.NOT_TAKEN:  # the server closed the connection first, for example at a request limit
+                answer = ask(method.path, message, until, token)
+        except Broken as failure:
+            pool.ready = False
+            if failure.status is not TIMED_OUT:
+                pool.drop_idle()
+            raise
+        if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE:
             pool.ready = False  # The status may come from a proxy, so check the server before the next call.
-        return read_response(method, answer, pool.endpoint)
+        return _parse(method, answer)
 
-    def _worked(self, pool: Pool) -> None:
-        pool.used = now()
-        if not pool.ready:
-            pool.ready = True
-            self.core.worked(pool.endpoint)
-
-    def _distrust(self, pool: Pool, broken: Broken) -> None:
-        """A pooled connection broke, so check the others before reusing them."""
-        pool.ready = False
-        if broken.status is not TIMED_OUT:
-            pool.drop_idle()
-
-    def _token(self, pool: Pool, pending: Pending) -> Any:
+    def _token(self, pool: Pool, attempts: Attempts) -> Metadata:
+        """Return the user's token, after fetching it if necessary. Concurrent callers share one login."""
         login = self.core.login
         if login.needed(now()):
-            self._login(pool, pending)
-        pending.login_generation = login.generation
+            left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
+            if not acquire_lock(self._login_lock, left):
+                raise Broken(status.CONNECT_TIMED_OUT, sent=False)
+            try:
+                if login.needed(now()):
+                    self._login(pool, self.core.until(attempts, CONNECT_SHARE))
+            finally:
+                self._login_lock.release()
+        attempts.login_generation = login.generation
         return login.metadata
 
-    def _login(self, pool: Pool, pending: Pending) -> None:
-        """Fetch a token. Concurrent callers share one login."""
-        login = self.core.login
-        left = None if pending.deadline is None else max(pending.deadline - now(), 0.0)
-        if not acquire_lock(self._login_lock, left):
-            raise Failed(Failure(status.CONNECT_TIMED_OUT, pool.endpoint, sent=False))
-        try:
-            if not login.needed(now()):
-                return
-            until = self.core.connect_until(pending, pool.endpoint)  # the call itself has not been sent yet
-            is_fixed = isinstance(login.password, str | None)
-            passwords = login.read_passwords() if is_fixed else in_thread(login.read_passwords)
-            for password in passwords:
-                request = methods.AUTHENTICATE.request(name=login.user or "", password=password)
-                try:
-                    response = self._exchange(pool, methods.AUTHENTICATE, request, until, None)
-                except Failed as failed:
-                    if password == passwords[-1] or failed.failure.status.text != AUTH_FAILED.text:
-                        self.core.login_failed(failed.failure)
-                        return
-                else:
-                    self.core.logged_in(response.token, password)
-                    return
-        finally:
-            self._login_lock.release()
+    def _login(self, pool: Pool, until: float | None) -> None:
+        """Fetch a token, or find out that authentication is disabled.
 
-    def revive(self, deadline: float | None) -> bool:
-        """Start an unreachable server if a callback is configured. Return whether it was started.
+        Raises:
+            Broken: If another attempt may succeed. The call itself was not sent.
+            CoordError: If the credentials are wrong.
+        """
+        login = self.core.login
+        is_fixed = isinstance(login.password, str | None)
+        passwords = login.read_passwords() if is_fixed else in_thread(login.read_passwords)
+        for password in passwords:
+            request = methods.AUTHENTICATE.request(name=login.user, password=password)
+            try:
+                response = self._exchange(pool, methods.AUTHENTICATE, request, until, ())
+            except Broken as failure:
+                if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
+                    continue
+                if status.row(failure.status).again:
+                    failure.sent = False
+                    raise
+                if failure.status.text != statuses.AUTH_NOT_ENABLED.text:
+                    facts = {"endpoint": pool.endpoint.address, "user": login.user}
+                    raise status.error(failure.status, write=False, **facts) from failure.__cause__
+                login.not_enabled()
+            else:
+                login.last_password = password
+                login.accepted(response.token, now(), time.time())
+            return
+
+    def revive(self, deadline: float | None) -> None:
+        """Start an unreachable server if a callback is configured.
 
         Raises:
             CoordError: If it could not be started.
         """
         if self._unreachable is None or not acquire_lock(self._revive_lock, 0):
-            return False
+            return
         try:
             self._unreachable(None if deadline is None else max(deadline - now(), 0.0))
-            return True
         finally:
             self._revive_lock.release()
 
@@ -325,17 +291,12 @@ class Stream:
     """An open stream.
 
     Attributes:
-        endpoint: The endpoint it is connected to.
-        login_generation: Identifies the token with which it was opened.
+        attempts: Its endpoint, and the token with which it was opened.
     """
 
-    def __init__(
-        self, connection: Connection, method: Method, raw: RawStream, pool: Pool, login_generation: int
-    ) -> None:
-        self.endpoint = pool.endpoint
-        self.login_generation = login_generation
-        self._connection = connection
-        self._method = method
+    def __init__(self, core: Core, attempts: Attempts, raw: RawStream, pool: Pool) -> None:
+        self.attempts = attempts
+        self._core = core
         self._raw = raw
         self._pool = pool
 
@@ -347,8 +308,8 @@ class Stream:
         """
         try:
             self._raw.send(message.SerializeToString())
-        except Broken as broken:
-            raise self._broke(broken) from broken
+        except Broken as failure:
+            self._fail(failure, broken_connection=True)
 
     def receive(self, until: float | None = None) -> Any:
         """Return the next response, or None if `until` passes or the waker is posted first.
@@ -357,42 +318,28 @@ class Stream:
             StreamEnded: If there are no more responses.
             CoordError: If the stream broke.
         """
+        answer = None
         try:
             answer = self._raw.receive(until)
             if answer is None:
                 return None
             if isinstance(answer, Status) and not answer.code:
                 raise StreamEnded
-            response = read_response(self._method, answer, self.endpoint)
-        except Broken as broken:
-            raise self._broke(broken) from broken
-        except Failed as failed:
-            raise self._failed(failed.failure) from failed.failure.cause
-        self._connection.core.heard()
-        self._connection._worked(self._pool)
+            response = _parse(self.attempts.call.method, answer)
+        except Broken as failure:
+            self._fail(failure, broken_connection=answer is None)
+        self._core.heard()
+        self._core.worked(self._pool)
         return response
-
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
-
-    def __iter__(self) -> Iterator[Any]:
-        """Iterate over all responses."""
-        try:
-            while True:
-                response = self.receive()
-                if response is not None:
-                    yield response
-        except StreamEnded:
-            return
 
     def cancel(self) -> None:
         """Close the stream. Idempotent."""
         self._raw.cancel()
 
-    def _broke(self, broken: Broken) -> CoordError:
-        self._connection._distrust(self._pool, broken)
-        return self._failed(no_answer(broken, self.endpoint).failure)
-
-    def _failed(self, failure: Failure) -> CoordError:
+    def _fail(self, failure: Broken, *, broken_connection: bool) -> NoReturn:
         self.cancel()
         self._pool.ready = False
-        return self._connection.core.stream_failed(failure, self.login_generation)
+        if broken_connection:
+            self._pool.drop_idle()
+        self._core.report(self.attempts, failure)
+        self.attempts.give_up(failure, now())
