@@ -16,13 +16,14 @@ from coord._client.leases.keeper import Keeper, Outcome
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession
 from coord._client.watch_stream.inbox import Inbox
-from coord._client.watch_stream.machine import WatchSpec, batch_size
+from coord._client.watch_stream.machine import batch_size
 from coord._core import clock
 from coord._core.backend import Session, WatchTarget
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.waiting import Listen, OneShotEvent, Post
+from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, LeaseNotFound, OutcomeUnknown, Unavailable
 from coord.ops import Get, Txn
 

@@ -27,7 +27,6 @@ from coord._client.network_backend import AsyncBackend
 from coord._client.settings import Password, connection_settings
 from coord._client.tls import Tls
 from coord._client.watch import AsyncWatch, OnCompacted
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
@@ -46,6 +45,7 @@ from coord._core.model import (
 from coord._core.ops import span
 from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
+from coord._wire.watch import WatchSpec
 from coord.ops import Get, Order, Target
 from coord.recipes._base.eager import async_finish_calls
 from coord.recipes._methods import AsyncRecipes

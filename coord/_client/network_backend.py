@@ -59,7 +59,7 @@ class _NetworkBackend(BackendBase):
         self._namespace = namespace
         self._closing = OneShotEvent()
         self._stop = OneShotEvent()  # see `BlockingBackend.scoped`
-        self._watches: Any = self._new_hub(connection, namespace=namespace, authenticated=settings.user is not None)
+        self._watches: Any = self._new_hub(connection, namespace)
         self._hub = self._watches
         self._keeper = self._keeper_thread = KeeperThread(settings, self._history, namespace=namespace, revive=revive)
         weakref.finalize(self, self._keeper_thread.stop).atexit = False

@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import Literal, Self
 
 from coord._client.backend import BackendBase, Watching
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import EVERYTHING
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
 from coord._core.validation import check_int
+from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, Compacted, UsageError, WaitTimeout
 from coord.ops import Get
 

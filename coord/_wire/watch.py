@@ -2,84 +2,70 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import groupby
 
-from coord._core.model import EventKind, Header, WatchEvent
+from coord._core.keys import namespaced
+from coord._core.model import EventKind, KeyValue, WatchBatch, WatchEvent
 from coord._wire import convert, mvcc_pb2, rpc_pb2
 
 _DELETE = mvcc_pb2.Event.DELETE
-_NO_PUT = rpc_pb2.WatchCreateRequest.NOPUT
-_NO_DELETE = rpc_pb2.WatchCreateRequest.NODELETE
+
+CAPACITY = 16 * 1024 * 1024
+"""Bytes that may be buffered for one reader before its watcher is paused."""
 
 
 @dataclass(frozen=True, slots=True)
-class WatchReply:
-    """A response on a watch stream.
+class WatchSpec:
+    """The options of one watcher.
 
     Attributes:
-        header: Metadata. All fields are 0 if the response reports a compaction.
-        watch_id: ID of the watcher; -1 for all watchers, or if none was created.
-        created: Whether this is the response to a create request.
-        canceled: Whether the watcher has ended or, together with `created`, was not created.
-        compact_revision: If not 0, the requested revision was compacted and this is the oldest one available.
-        reason: Why the watcher was cancelled.
-        events: Events in order. All events of a revision are in the same response.
+        key: The key, or the start of the range.
+        range_end: End of the range, exclusive; empty for a single key.
+        from_revision: First revision to deliver; 0 for changes after the server has confirmed the watcher.
+        puts: Deliver puts.
+        deletes: Deliver deletions.
+        previous: Include the previous value in each event.
+        progress: Also deliver batches without events, which report the current revision.
+        newest: The most recently modified key in the read that this watcher follows, if any.
+        capacity: Bytes that may be buffered for the reader.
     """
 
-    header: Header
-    watch_id: int = 0
-    created: bool = False
-    canceled: bool = False
-    compact_revision: int = 0
-    reason: str = ""
-    events: Sequence[WatchEvent] = ()
+    key: bytes
+    range_end: bytes = b""
+    from_revision: int = 0
+    puts: bool = True
+    deletes: bool = True
+    previous: bool = False
+    progress: bool = False
+    newest: KeyValue | None = None
+    capacity: int = CAPACITY
 
 
-def create_request(
-    key: bytes,
-    range_end: bytes,
-    start_revision: int,
-    *,
-    puts: bool = True,
-    deletes: bool = True,
-    previous: bool = False,
-    progress: bool = False,
-) -> rpc_pb2.WatchRequest:
-    """Create the request for a watcher. The server assigns its ID.
+def create_request(spec: WatchSpec, revision: int, namespace: bytes = b"") -> rpc_pb2.WatchRequest:
+    """Create the request for a watcher that starts at `revision`. The server assigns its ID.
 
     The `fragment` option is never set. It makes etcd recompute the size of the whole response for each event, so 60,000
     small events take minutes instead of half a second. Our transport accepts responses of any size.
     """
-    filters = [*([] if puts else [_NO_PUT]), *([] if deletes else [_NO_DELETE])]
-    return rpc_pb2.WatchRequest(
-        create_request=rpc_pb2.WatchCreateRequest(
-            key=key,
-            range_end=range_end,
-            start_revision=start_revision,
-            filters=filters,
-            prev_kv=previous,
-            progress_notify=progress,
-        )
-    )
+    request = rpc_pb2.WatchRequest()
+    create = request.create_request
+    create.key, create.range_end = namespaced(namespace, spec.key, spec.range_end)
+    create.start_revision = revision
+    create.prev_kv = spec.previous
+    create.progress_notify = True  # advances the revision of a quiet watcher, so that it can resume after a compaction
+    if not spec.puts:
+        create.filters.append(create.NOPUT)
+    if not spec.deletes:
+        create.filters.append(create.NODELETE)
+    return request
 
 
-def cancel_request(watch_id: int) -> rpc_pb2.WatchRequest:
-    """Create the request to cancel a watcher."""
-    return rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id))
-
-
-def read_reply(message: rpc_pb2.WatchResponse, namespace: bytes = b"") -> WatchReply:
-    """Convert a response and remove the namespace from its keys."""
-    return WatchReply(
-        convert.header(message.header),
-        message.watch_id,
-        message.created,
-        message.canceled,
-        message.compact_revision,
-        message.cancel_reason,
-        [_read_event(event, namespace) for event in message.events],
-    )
+def read_events(message: rpc_pb2.WatchResponse, namespace: bytes = b"") -> Iterator[WatchBatch]:
+    """Convert the events of a response to one batch per revision, and remove the namespace from their keys."""
+    for revision, events in groupby(message.events, lambda event: event.kv.mod_revision):
+        yield WatchBatch(revision, tuple([_read_event(event, namespace) for event in events]))
 
 
 def _read_event(event: mvcc_pb2.Event, namespace: bytes) -> WatchEvent:

@@ -13,10 +13,10 @@ from coord._client._blocking.watch import Watch
 from coord._client.backend import BackendBase
 from coord._client.watch import AsyncWatch
 from coord._client.watch_stream.inbox import Inbox
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._core.model import EventKind, Header, KeyValue, RangeResult, WatchBatch, WatchEvent
 from coord._core.waiting import Listen
+from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError, WaitTimeout
 from coord.ops import Get
 

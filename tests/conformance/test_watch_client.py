@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from coord._client.watch import WatchReader
-from coord._client.watch_stream.machine import CAPACITY, WatchSpec
 from coord._core.backend import Backend
 from coord._core.model import WatchBatch
 from coord._core.ops import span
+from coord._wire.watch import CAPACITY, WatchSpec
 from coord.errors import CallTimeout, WaitTimeout
 from coord.ops import Txn, put
 from tests.conftest import make_server
@@ -102,7 +102,7 @@ def test_a_slow_reader_misses_nothing_and_delays_no_other_watch(bench: Bench) ->
         async with watching(bench, spec(capacity=100_000)) as slow, watching(bench, spec()) as fast:
             wanted = [await write(bench.other, f"w/{n}", value=b"x" * 10_000) for n in range(100)]
             assert [batch.revision for batch in await take(bench, fast, 100)] == wanted
-            assert slow._opened()._inbox.waiting <= 11
+            assert len(slow._opened()._inbox._batches) <= 11
             assert [batch.revision for batch in await take(bench, slow, 100)] == wanted
 
     bench.run(scenario())
@@ -112,12 +112,12 @@ def test_a_compaction_can_overtake_a_slow_reader(bench: Bench) -> None:
     async def scenario() -> None:
         async with watching(bench, spec(capacity=1)) as slow:
             first = last = await write(bench.other, "w/0")
-            while not slow._opened()._inbox.waiting:  # otherwise all may arrive in one response
+            while not slow._opened()._inbox._batches:  # otherwise all may arrive in one response
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             for n in range(5):
                 last = await write(bench.other, f"w/{n}", value=b"new")
             hub: Any = slow._opened()._hub
-            while not hub._machine.has_paused:
+            while not hub._machine.paused:
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             await bench.compact(last)
             seen, anew = await take(bench, slow, 2)

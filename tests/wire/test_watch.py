@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from coord._client.watch_stream.machine import SendCancel, SendCreate, to_message
 from coord._core.keys import EVERYTHING
-from coord._core.model import EventKind, Header, KeyValue, WatchEvent
+from coord._core.model import EventKind, KeyValue, WatchBatch, WatchEvent
 from coord._wire import mvcc_pb2, rpc_pb2
-from coord._wire.watch import WatchReply, create_request, read_reply
+from coord._wire.watch import WatchSpec, create_request, read_events
 
 
 def test_create_request_sets_neither_id_nor_fragment() -> None:
-    made = create_request(b"a", b"b", 7, previous=True, progress=True).create_request
+    made = create_request(WatchSpec(b"a", b"b", previous=True), 7).create_request
     assert (made.key, made.range_end, made.start_revision) == (b"a", b"b", 7)
     assert not made.fragment, "etcd takes minutes to cut a long history into them"
     assert made.prev_kv
     assert made.progress_notify
     assert made.watch_id == 0
     assert list(made.filters) == []
+    assert create_request(WatchSpec(b"a", puts=False), 7).create_request.filters == [made.NOPUT]
 
 
 def test_requests_contain_the_namespace() -> None:
-    one = to_message(SendCreate(b"k", b"", 0), b"ns/").create_request
+    one = create_request(WatchSpec(b"k"), 0, b"ns/").create_request
     assert (one.key, one.range_end) == (b"ns/k", b"")
-    everything = to_message(SendCreate(b"\0", EVERYTHING, 0), b"ns/").create_request
+    everything = create_request(WatchSpec(b"\0", EVERYTHING), 0, b"ns/").create_request
     assert (everything.key, everything.range_end) == (b"ns/\0", b"ns0")
-    assert to_message(SendCancel(4), b"ns/").cancel_request.watch_id == 4
 
 
 def test_events_are_converted_without_the_namespace() -> None:
@@ -39,11 +38,12 @@ def test_events_are_converted_without_the_namespace() -> None:
         watch_id=6,
         events=[put, gone],
     )
-    assert read_reply(message, b"ns/") == WatchReply(
-        Header(1, 2, 9, 4),
-        6,
-        events=[
-            WatchEvent(EventKind.PUT, KeyValue(b"k", b"2", 5, 9, 2, 3), KeyValue(b"k", b"1", 5, 5, 1)),
-            WatchEvent(EventKind.DELETE, KeyValue(b"l", mod_revision=9)),
-        ],
-    )
+    assert list(read_events(message, b"ns/")) == [
+        WatchBatch(
+            9,
+            (
+                WatchEvent(EventKind.PUT, KeyValue(b"k", b"2", 5, 9, 2, 3), KeyValue(b"k", b"1", 5, 5, 1)),
+                WatchEvent(EventKind.DELETE, KeyValue(b"l", mod_revision=9)),
+            ),
+        )
+    ]

@@ -8,11 +8,11 @@ from typing import Self
 
 from coord._client.backend import BackendBase
 from coord._client.watch import OnCompacted, WatchReader
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout, timeout_seconds
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
+from coord._wire.watch import WatchSpec
 from coord.errors import ClosedError
 
 

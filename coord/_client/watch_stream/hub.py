@@ -1,6 +1,6 @@
 """Runs the watch stream of a client, which all of its watches share.
 
-`BlockingHub` runs the stream in a thread and `AsyncHub` in a task. The hub executes the actions of the state machine in
+`BlockingHub` runs the stream in a thread and `AsyncHub` in a task. The hub sends the requests of the state machine in
 `coord._client.watch_stream.machine`, and feeds it responses and the current time.
 
 Only that thread or task calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake it.
@@ -10,42 +10,38 @@ No lock is needed, so a watch can be opened in a signal handler and closed by th
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import logging
 import threading
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
+from coord._client import calls
 from coord._client._blocking.connection.connection import Connection, Stream
 from coord._client.connection.connection import AsyncConnection, AsyncStream, StreamEnded
 from coord._client.http2.waker import Waker
 from coord._client.watch_stream.inbox import Inbox
-from coord._client.watch_stream.machine import (
-    REQUIRE_LEADER,
-    Action,
-    CloseStream,
-    Deliver,
-    Fail,
-    OpenStream,
-    Ready,
-    SendCancel,
-    SendCreate,
-    Verify,
-    WatchMachine,
-    WatchSpec,
-    history_request,
-    is_history_kept,
-    to_message,
-)
+from coord._client.watch_stream.machine import SilentStream, WatchMachine
 from coord._core import clock, fork
 from coord._core.coroutines import run_blocking
-from coord._core.model import ConnectionState, TxnResult
+from coord._core.model import ConnectionState
 from coord._core.waiting import AsyncMailbox
 from coord._wire import methods
-from coord._wire.watch import read_reply
-from coord.errors import ClosedError, CoordError, ForkedError, HistoryLost, RequestError, Unavailable
+from coord._wire.watch import WatchSpec
+from coord.errors import (
+    AuthenticationFailed,
+    ClosedError,
+    CoordError,
+    ForkedError,
+    HistoryLost,
+    RequestError,
+    Unavailable,
+)
+from coord.ops import Txn
 
 logger = logging.getLogger("coord.watch")
 
@@ -54,8 +50,8 @@ _OPEN_SECONDS: Final = 5.0
 _VERIFY_SECONDS: Final = 5.0
 _JOIN_SECONDS: Final = 2.0
 
-_Step: TypeAlias = Callable[[float], list[Action]]
-"""A state machine call that takes the current time."""
+_REQUIRE_LEADER: Final = (("hasleader", "true"),)
+"""Stream metadata that makes a leaderless member close the stream instead of going silent."""
 
 
 async def _awaited(value: Any) -> Any:
@@ -63,29 +59,24 @@ async def _awaited(value: Any) -> Any:
     return await value if isinstance(value, Coroutine) else value
 
 
-class _Hub:
+class _Hub(ABC):
     """Shared by the blocking and asyncio hubs. See `coord._client.backend.Hub`."""
 
-    def __init__(self, connection: Connection | AsyncConnection, *, namespace: bytes, authenticated: bool) -> None:
+    def __init__(self, connection: Connection | AsyncConnection, namespace: bytes) -> None:
         self._connection = connection
         self._namespace = namespace
-        self._authenticated = authenticated
         # Not reset after a fork: the parent's watches are dropped by token, possibly much later.
         self._tokens = itertools.count(1)
         self._reset()
         connection.history.on_lost(self._history_lost)
 
     def _reset(self) -> None:
-        self._machine = WatchMachine(authenticated=self._authenticated)
-        self._inboxes: dict[int, Inbox] = {}
-        self._queued_steps: deque[_Step] = deque()
-        self._waker: Waker | AsyncMailbox | None = None  # in asyncio, the first watch creates it
-        self._stream: Stream | AsyncStream | None = None
-        self._login_generation = 0
-        self._outgoing: deque[Any] = deque()
-        self._stream_to_open: OpenStream | None = None
-        self._to_verify: Verify | None = None
-        self._reported_loss: HistoryLost | None = None  # the loss that a watch detected
+        authenticated = self._connection.core.settings.user is not None
+        self._machine = WatchMachine(namespace=self._namespace, authenticated=authenticated)
+        self._inboxes: dict[int, Inbox] = {}  # includes the watchers that the state machine does not know yet
+        self._queued_steps: deque[Callable[[], None]] = deque()
+        self._waker: Any = None  # a `Waker` or an `AsyncMailbox`; in asyncio, the first watch creates it
+        self._reported_loss: HistoryLost | None = None  # the latest loss that the whole client knows of
         self._closed = False
 
     # --- called by readers, in any thread
@@ -108,18 +99,19 @@ class _Hub:
     def drop(self, tokens: Sequence[int]) -> None:
         """Cancel watchers. Safe to call from a finalizer."""
         for token in tokens:
-            self._queued_steps.append(partial(self._remove, token))
+            self._inboxes.pop(token, None)
+            self._queued_steps.append(partial(self._machine.remove, token))
         self._wake()
 
     def consumed(self, token: int, size: int) -> None:
         """Record that the reader consumed a batch of this size."""
         self._queued_steps.append(partial(self._machine.consumed, token, size))
-        if self._machine.has_paused:  # otherwise this can wait until something else happens
+        if self._machine.paused:  # otherwise this can wait until something else happens
             self._wake()
 
     def lag(self) -> float:
         """Seconds since the server's last reply."""
-        return self._machine.lag(clock.now())
+        return max(0.0, clock.now() - self._machine.heard_at)
 
     def trouble(self) -> CoordError | None:
         """Why the stream is not open."""
@@ -134,175 +126,137 @@ class _Hub:
         if self._waker is not None:
             self._waker.post()
 
+    @abstractmethod
     def _ensure_running(self) -> None:
-        raise AssertionError("implemented by the subclasses")
+        """Start the thread or task that runs `_follow`, unless it is running."""
 
     def _history_lost(self, error: HistoryLost) -> None:
-        """Called by the thread that detected the loss."""
+        """Called by the thread that detected the loss. Watches that are added after this are not affected."""
+
+        def lose() -> None:
+            self._reported_loss = lost = copy.copy(error)  # the detecting thread raises the original
+            raise lost
+
         if error is not self._reported_loss and self._waker is not None:
-            self._queued_steps.append(lambda _now: self._machine.on_history_lost(error))
+            self._queued_steps.append(lose)
             self._wake()
 
     # --- the task
 
     async def _follow(self) -> None:
         """Serve the watches until there are none, or until the client is closed."""
-        waker = self._waker
-        assert waker is not None
-        while True:
-            self._step(self._machine.tick)
-            if self._closed:
-                self._finish(ClosedError("the client was closed"))
-                return
-            if not self._needed():
-                self._perform(self._machine.close())
-                return
-            wanted, self._stream_to_open = self._stream_to_open, None
-            if wanted is not None:
-                await self._open(wanted)
-            elif self._stream is not None:
-                await self._receive(self._stream)
-            else:
-                due = self._machine.next_wake()
-                await _awaited(waker.wait(None if due is None else due - clock.now()))
+        machine = self._machine
+        while self._needed():
+            try:
+                self._run_steps()
+                if machine.watchers and clock.now() < machine.retry_at:
+                    await _awaited(self._waker.wait(machine.retry_at - clock.now()))
+                elif machine.watchers:
+                    await self._serve(await self._open())
+            except CoordError as error:
+                logger.debug("watch stream ended: %s", error)
+                if isinstance(error, HistoryLost) and error is not self._reported_loss:
+                    self._reported_loss = error
+                    self._connection.history.reset(error)  # it also invalidates leases
+                machine.on_stream_end(error, clock.now())
 
     def _needed(self) -> bool:
-        return self._machine.wants_stream or bool(self._queued_steps)
+        return bool(self._machine.watchers or self._queued_steps)
 
-    def _finish(self, error: CoordError) -> None:
-        """Fail all watches with this error."""
-        self._perform(self._machine.close())
-        self._stream_to_open = None
+    def _run_steps(self) -> None:
+        """Run the calls that readers have queued.
+
+        Raises:
+            CoordError: If the client was closed, or has detected a lost history.
+        """
+        while self._queued_steps:
+            self._queued_steps.popleft()()
+        if self._closed:
+            raise ClosedError("the client was closed")
+
+    def _add(self, token: int, spec: WatchSpec) -> None:
+        if inbox := self._inboxes.get(token):  # otherwise the watcher has already ended
+            self._machine.add(token, spec, inbox, clock.now())
+
+    def _finish(self, error: BaseException) -> None:
+        """Fail all watches, because their thread or task has ended with this error."""
+        end: CoordError = ClosedError("the client was closed")
+        if isinstance(error, Exception):  # a bug in coord
+            end = RequestError(f"the watch stream failed: {error!r}")
+            end.__cause__ = error
+        self._machine.on_stream_end(end, clock.now())
         while self._inboxes:
-            self._inboxes.popitem()[1].fail(error)
+            self._inboxes.popitem()[1].fail(end)
 
-    async def _open(self, wanted: OpenStream) -> None:
-        if wanted.reauthenticate:
-            self._connection.core.login.refused(self._login_generation)
+    async def _open(self) -> Any:
         deadline = clock.now() + _OPEN_SECONDS
-        waker: Any = self._waker
         try:
-            stream = await _awaited(
-                self._connection.open_stream(methods.WATCH, deadline=deadline, metadata=REQUIRE_LEADER, waker=waker)
+            return await _awaited(
+                self._connection.open_stream(
+                    methods.WATCH, deadline=deadline, metadata=_REQUIRE_LEADER, waker=self._waker
+                )
             )
-        except CoordError as error:
-            self._stream_failed(await self._revive() or error)
-            return
-        self._stream, self._login_generation = stream, stream.attempts.login_generation
-        self._step(self._machine.on_open)
+        except CoordError:
+            await self._revive()
+            raise
 
-    async def _revive(self) -> CoordError | None:
+    async def _revive(self) -> None:
         """Start the client's local server if it is not running, since a watch may be the client's first operation.
 
-        Returns the error if that fails before any server has responded. Later failures are outages, which watches
-        survive.
+        Raises:
+            CoordError: If that fails before any server has responded. Later failures are outages, which watches
+                survive.
         """
         try:
             await _awaited(self._connection.revive(clock.now() + _OPEN_SECONDS))
         except CoordError as error:
             self._connection.core.silent(error)
             if self._connection.history.monitor.health.state is ConnectionState.NEW:
-                return error
-        return None
+                raise
 
-    async def _receive(self, stream: Stream | AsyncStream) -> None:
-        """Send the queued requests, then wait for a response until the state machine's next deadline."""
+    async def _serve(self, stream: Stream | AsyncStream) -> None:
+        """Exchange messages until the stream has been without watchers for a while, then close it.
+
+        Raises:
+            CoordError: If the stream ended for another reason.
+        """
+        machine, core = self._machine, self._connection.core
         try:
-            while self._outgoing:
-                stream.send(self._outgoing.popleft())
-            message = await _awaited(stream.receive(self._machine.next_wake()))
+            self._run_steps()
+            while (due := machine.poll(clock.now())) is not None:
+                while machine.outgoing:
+                    stream.send(machine.outgoing.popleft())
+                reply = await _awaited(stream.receive(due))
+                self._run_steps()
+                if reply is not None and (read := machine.on_reply(reply, clock.now())):
+                    await self._verify_history(read)
+            machine.on_stream_closed()
         except StreamEnded:
-            self._stream_failed(Unavailable("the server ended the watch stream"))
-        except CoordError as error:
-            self._stream_failed(error)
-        else:
-            if message is not None:
-                await self._handle(message)
+            raise Unavailable("the server ended the watch stream") from None
+        except SilentStream as error:
+            core.endpoints.failed(stream.attempts.endpoint, clock.now())
+            core.silent(error)
+            raise
+        except AuthenticationFailed:
+            core.login.refused(stream.attempts.login_generation)
+            raise
+        finally:
+            stream.cancel()
 
-    async def _handle(self, message: Any) -> None:
-        self._report_loss(self._step(partial(self._machine.on_reply, read_reply(message, self._namespace))))
-        question, self._to_verify = self._to_verify, None
-        if question is not None:
-            await self._check_history(question)
-
-    def _stream_failed(self, error: CoordError) -> None:
-        if self._stream is not None:
-            self._stream.cancel()
-            self._stream = None
-        self._outgoing.clear()
-        self._step(partial(self._machine.on_stream_error, error))
-        logger.debug("watch stream ended: %s", error)
-
-    async def _check_history(self, question: Verify) -> None:
-        """Use a linearizable read to distinguish a lagging member from a restored store."""
-        call = history_request(question, self._namespace)._replace(linearizable=True)
-        answer: TxnResult | CoordError
+    async def _verify_history(self, read: Txn) -> None:
         try:
+            call = calls.txn(read, self._namespace)
             answer = await _awaited(self._connection.unary(call, deadline=clock.now() + _VERIFY_SECONDS))
         except CoordError as error:
-            logger.debug("could not verify the history of the store: %s", error)
             answer = error
-        self._report_loss(self._step(partial(self._machine.on_verified, is_history_kept(question, answer))))
-
-    def _report_loss(self, actions: list[Action]) -> None:
-        """Report a lost history to the rest of the client, because it also invalidates leases."""
-        for action in actions:
-            if isinstance(action, Fail) and isinstance(action.error, HistoryLost):
-                self._reported_loss = action.error
-                self._connection.history.reset(action.error)
-                return
-
-    # --- the state machine
-
-    def _step(self, step: _Step) -> list[Action]:
-        """Run the queued calls, then this one, and return this call's actions."""
-        while self._queued_steps:
-            self._perform(self._queued_steps.popleft()(clock.now()))
-        actions = step(clock.now())
-        self._perform(actions)
-        return actions
-
-    def _add(self, token: int, spec: WatchSpec, now: float) -> list[Action]:
-        # A missing inbox means that the watcher has already failed.
-        return self._machine.add(token, spec, now) if token in self._inboxes else []
-
-    def _remove(self, token: int, now: float) -> list[Action]:
-        self._inboxes.pop(token, None)
-        return self._machine.remove(token, now)
-
-    def _perform(self, actions: list[Action]) -> None:
-        for action in actions:
-            match action:
-                case Deliver(token, batch):
-                    self._inboxes[token].push(token, batch)
-                case SendCreate() | SendCancel():
-                    self._outgoing.append(to_message(action, self._namespace))
-                case Ready(token, revision):
-                    self._inboxes[token].confirm(token, revision)
-                case Fail(token, error):
-                    self._inboxes.pop(token).fail(error)
-                case OpenStream():
-                    self._stream_to_open = action
-                case CloseStream(dead):
-                    self._close_stream(dead)
-                case Verify():
-                    self._to_verify = action
-
-    def _close_stream(self, dead: bool) -> None:
-        stream, self._stream = self._stream, None
-        self._outgoing.clear()
-        if stream is not None:
-            if dead:
-                self._connection.core.endpoints.failed(stream.attempts.endpoint, clock.now())
-                self._connection.core.silent(self._machine.last_error or Unavailable("the watch stream is silent"))
-            stream.cancel()
+        self._machine.seen.verify(answer)
 
 
 class BlockingHub(_Hub):
     """Runs the stream in a thread, which exists while there are watches. Thread-safe."""
 
-    def __init__(self, connection: Connection, *, namespace: bytes, authenticated: bool) -> None:
-        super().__init__(connection, namespace=namespace, authenticated=authenticated)
+    def __init__(self, connection: Connection, namespace: bytes) -> None:
+        super().__init__(connection, namespace)
         fork.reset_in_child(self)
 
     def _reset(self) -> None:
@@ -331,10 +285,7 @@ class BlockingHub(_Hub):
             try:
                 run_blocking(self._follow())
             except BaseException as error:
-                # A bug in coord. Readers must not wait forever for a thread that has finished.
-                lost = RequestError(f"the watch stream failed: {error!r}")
-                lost.__cause__ = error
-                self._finish(lost)
+                self._finish(error)  # readers must not wait forever for a thread that has finished
                 raise
             finally:
                 self._running.release()
@@ -369,14 +320,10 @@ class AsyncHub(_Hub):
             self._task = asyncio.create_task(self._run(), name="coord-watch")
 
     async def _run(self) -> None:
-        end: CoordError = ClosedError("the client was closed")
         try:
             await self._follow()
-        except Exception as error:
-            # A bug in coord; see `BlockingHub._run`.
-            end = RequestError(f"the watch stream failed: {error!r}")
-            end.__cause__ = error
+        except BaseException as error:
+            self._finish(error)
             raise
         finally:
-            self._finish(end)
             self._task = None

@@ -7,9 +7,7 @@ from collections.abc import Callable
 
 from coord._core.model import WatchBatch
 from coord._core.waiting import Listeners, Post
-from coord.errors import (
-    CoordError,
-)
+from coord.errors import CoordError
 
 
 class Inbox:
@@ -19,8 +17,6 @@ class Inbox:
     single atomic deque or dict operation. The state machine bounds its size by pausing watchers whose reader is slow.
     One reader may have several watchers, identified by their tokens.
     """
-
-    __slots__ = ("__weakref__", "_batches", "_confirmed", "_error", "_listeners")
 
     def __init__(self) -> None:
         self._batches: deque[tuple[int, WatchBatch]] = deque()
@@ -37,7 +33,7 @@ class Inbox:
 
     def confirm(self, token: int, revision: int) -> None:
         """Record that the server confirmed a watcher, which will receive every change after `revision`."""
-        self._confirmed[token] = revision
+        self._confirmed.setdefault(token, revision)  # it is confirmed again on each new stream
         self._listeners.notify()
 
     def fail(self, error: CoordError) -> None:
@@ -78,8 +74,3 @@ class Inbox:
     def listen(self, post: Post) -> Callable[[], None]:
         """Call `post` whenever the inbox changes. Returns a function that unsubscribes."""
         return self._listeners.add(post)
-
-    @property
-    def waiting(self) -> int:
-        """Number of batches waiting for the reader."""
-        return len(self._batches)

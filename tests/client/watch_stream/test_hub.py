@@ -11,15 +11,16 @@ from typing import Any
 import pytest
 
 from coord._client.address import Endpoint
-from coord._client.connection.history import History
+from coord._client.connection.state import Core
 from coord._client.http2.waker import Waker
+from coord._client.settings import Settings
 from coord._client.watch_stream import hub as watch_hub
 from coord._client.watch_stream import machine as watch_machine
 from coord._client.watch_stream.hub import AsyncHub, BlockingHub
 from coord._client.watch_stream.inbox import Inbox
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._wire import rpc_pb2
+from coord._wire.watch import WatchSpec
 from coord.errors import RequestError
 from tests.client.interrupts import HANG_SECONDS, everywhere
 
@@ -28,7 +29,8 @@ class Broken:
     """A connection with a bug."""
 
     def __init__(self) -> None:
-        self.history = History()
+        self.core = Core(Settings((Endpoint("127.0.0.1:1"),)), None)
+        self.history = self.core.history
 
     def open_stream(self, *_arguments: Any, **_options: Any) -> Any:
         raise ZeroDivisionError("a mistake of ours")
@@ -37,7 +39,7 @@ class Broken:
 def test_a_bug_in_the_thread_ends_the_watches(monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
-    hub = BlockingHub(Broken(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
+    hub = BlockingHub(Broken(), b"")  # type: ignore[arg-type]  # all it needs
     for _ in range(2):  # the second one gets a separate thread
         inbox, received = Inbox(), threading.Event()
         inbox.listen(received.set)
@@ -53,7 +55,7 @@ def test_a_bug_in_the_task_ends_the_watches() -> None:
     async def main() -> None:
         reported: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _loop, report: reported.append(report["exception"]))
-        hub = AsyncHub(Broken(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
+        hub = AsyncHub(Broken(), b"")  # type: ignore[arg-type]  # all it needs
         for _ in range(2):
             inbox, received = Inbox(), asyncio.Event()
             inbox.listen(received.set)
@@ -72,7 +74,8 @@ class Answering:
     """A connection to a server that confirms every watcher."""
 
     def __init__(self) -> None:
-        self.history = History()
+        self.core = Core(Settings((Endpoint("127.0.0.1:1"),)), None)
+        self.history = self.core.history
 
     def open_stream(self, _method: Any, *, waker: Waker, **_options: Any) -> Replies:
         return Replies(waker)
@@ -80,9 +83,6 @@ class Answering:
 
 class Replies:
     """Return a stream that delivers the responses."""
-
-    endpoint = Endpoint("127.0.0.1:1")
-    login_generation = 0
 
     def __init__(self, waker: Waker) -> None:
         self._waker = waker
@@ -117,7 +117,7 @@ def confirmed(hub: BlockingHub) -> int:
 def test_a_signal_handler_can_open_a_watch_during_another_one() -> None:
     """Regression: a signal handler waited for a watch, which waited for a lock held by the interrupted thread."""
     for interrupt in everywhere(watch_hub):
-        hub = BlockingHub(Answering(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
+        hub = BlockingHub(Answering(), b"")  # type: ignore[arg-type]  # all it needs
 
         def use(hub: BlockingHub = hub) -> None:
             token = confirmed(hub)
@@ -130,7 +130,7 @@ def test_a_signal_handler_can_open_a_watch_during_another_one() -> None:
 
 def test_a_watch_opened_while_the_thread_is_ending(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_machine, "IDLE_SECONDS", 0.0)
-    hub = BlockingHub(Answering(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
+    hub = BlockingHub(Answering(), b"")  # type: ignore[arg-type]  # all it needs
     token, late, received = confirmed(hub), Inbox(), threading.Event()
     late.listen(received.set)
     needed = hub._needed

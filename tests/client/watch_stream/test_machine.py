@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import random
+from typing import Any
 
 import pytest
 
@@ -11,24 +11,13 @@ from coord._client.watch_stream.machine import (
     HEARTBEAT_SECONDS,
     IDLE_SECONDS,
     REPLY_SECONDS,
-    Action,
-    CloseStream,
-    Deliver,
-    Fail,
-    OpenStream,
-    Ready,
-    SendCancel,
-    SendCreate,
-    Verify,
-    WatchMachine,
-    WatchSpec,
+    SeenHistory,
+    SilentStream,
     batch_size,
-    history_request,
-    is_history_kept,
 )
 from coord._core.model import EventKind, Header, KeyValue, RangeResult, TxnResult, WatchBatch, WatchEvent
 from coord._wire import statuses
-from coord._wire.watch import WatchReply
+from coord._wire.watch import WatchSpec
 from coord.errors import (
     AuthenticationFailed,
     CertificateError,
@@ -41,8 +30,11 @@ from coord.errors import (
     RequestRefused,
     Unavailable,
 )
+from coord.ops import Get, Txn
+from tests.client.watch_stream.driver import CLOSED, Cancel, Create, Deliver, Driver, Fail, Ready, reply
 
 UNREACHABLE = Unavailable("gone", code=14)
+RESTORED = RequestRefused("it went back", text=statuses.FUTURE_REVISION.text)
 STALE = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
@@ -55,25 +47,33 @@ def event(revision: int, key: bytes = b"k", value: bytes = b"v") -> WatchEvent:
     return WatchEvent(EventKind.PUT, KeyValue(key, value, revision, revision, 1))
 
 
-def created(watch_id: int, revision: int) -> WatchReply:
-    return WatchReply(header(revision), watch_id, created=True)
+def created(watch_id: int, revision: int) -> Any:
+    return reply(revision, watch_id, created=True)
 
 
-def news(watch_id: int, *revisions: int, at: int = 0) -> WatchReply:
-    return WatchReply(header(at or max(revisions)), watch_id, events=[event(revision) for revision in revisions])
+def news(watch_id: int, *revisions: int) -> Any:
+    return reply(max(revisions), watch_id, [event(revision).item for revision in revisions])
 
 
-def refused(reason: str, watch_id: int = -1) -> WatchReply:
-    return WatchReply(header(1), watch_id, created=True, canceled=True, reason=reason)
+def refused(reason: str, watch_id: int = -1) -> Any:
+    return reply(1, watch_id, created=True, canceled=True, cancel_reason=reason)
 
 
-def machine(*, authenticated: bool = False) -> WatchMachine:
-    return WatchMachine(authenticated=authenticated, rng=random.Random(1))
+def verification(revision: int) -> Txn:
+    return Txn(then=(Get(b"k", revision=revision - 1), Get(b"k", revision=revision)))
 
 
-def opened(*specs: WatchSpec, authenticated: bool = False) -> WatchMachine:
+def is_kept(seen: SeenHistory, answer: TxnResult | CoordError) -> bool | None:
+    try:
+        seen.verify(answer)
+    except CoordError as error:
+        return False if isinstance(error, HistoryLost) else None
+    return True
+
+
+def opened(*specs: WatchSpec, authenticated: bool = False) -> Driver:
     """Return a machine at revision 10 with an open stream and confirmed watchers, whose tokens and IDs are 0, 1, …."""
-    stream = machine(authenticated=authenticated)
+    stream = Driver(authenticated=authenticated)
     for token, spec in enumerate(specs):
         stream.add(token, spec, 0.0)
     stream.on_open(0.0)
@@ -82,31 +82,24 @@ def opened(*specs: WatchSpec, authenticated: bool = False) -> WatchMachine:
     return stream
 
 
-def revisions(actions: list[Action]) -> list[int]:
+def revisions(actions: list[Any]) -> list[int]:
     return [action.batch.revision for action in actions if isinstance(action, Deliver)]
 
 
-def reopened(stream: WatchMachine, now: float) -> list[Action]:
-    due = stream.next_wake()
-    assert due is not None
-    assert stream.tick(max(now, due)) == [OpenStream()]
-    return stream.on_open(max(now, due))
-
-
-def test_the_first_watcher_opens_the_stream_and_is_created_on_it() -> None:
-    stream = machine()
-    assert stream.add(1, WatchSpec(b"a", b"b", 5, puts=False, previous=True, progress=True), 0.0) == [OpenStream()]
-    assert stream.on_open(0.0) == [SendCreate(b"a", b"b", 5, puts=False, previous=True)]
+def reopened(stream: Driver, now: float) -> list[Any]:
+    assert not stream.open
+    assert stream.due is not None
+    return stream.on_open(max(now, stream.due))
 
 
 def test_creates_are_sent_one_at_a_time() -> None:
-    stream = machine()
+    stream = Driver()
     stream.add(1, WatchSpec(b"a"), 0.0)
     stream.add(2, WatchSpec(b"b"), 0.0)
-    assert stream.on_open(0.0) == [SendCreate(b"a", b"", 0)]
+    assert stream.on_open(0.0) == [Create(b"a", b"", 0)]
     assert stream.add(3, WatchSpec(b"c"), 0.0) == []
-    assert stream.on_reply(created(0, 4), 0.0) == [Ready(1, 4), SendCreate(b"b", b"", 0)]
-    assert stream.on_reply(created(1, 5), 0.0) == [Ready(2, 5), SendCreate(b"c", b"", 0)]
+    assert stream.on_reply(created(0, 4), 0.0) == [Ready(1, 4), Create(b"b", b"", 0)]
+    assert stream.on_reply(created(1, 5), 0.0) == [Ready(2, 5), Create(b"c", b"", 0)]
     assert stream.on_reply(created(2, 6), 0.0) == [Ready(3, 6)]
 
 
@@ -119,7 +112,7 @@ def test_events_before_the_confirmation_are_not_delivered() -> None:
 def test_repeated_events_after_a_reconnect_are_delivered_once() -> None:
     stream = opened(WatchSpec(b"k", from_revision=3))
     stream.on_reply(news(0, 3, 4), 0.0)
-    stream.on_stream_error(UNREACHABLE, 1.0)
+    stream.on_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
     stream.on_reply(created(0, 10), 1.0)
     assert revisions(stream.on_reply(news(0, 4, 5), 1.0)) == [5]
@@ -127,43 +120,43 @@ def test_repeated_events_after_a_reconnect_are_delivered_once() -> None:
 
 def test_a_progress_notification_advances_the_next_revision() -> None:
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_reply(WatchReply(header(50), 0), 0.0) == []
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 51)]
+    assert stream.on_reply(reply(50, 0), 0.0) == []
+    stream.on_error(UNREACHABLE, 1.0)
+    assert reopened(stream, 1.0) == [Create(b"k", b"", 51)]
 
 
 def test_a_progress_notification_is_delivered_on_request() -> None:
     stream = opened(WatchSpec(b"k", progress=True))
-    assert stream.on_reply(WatchReply(header(50), 0), 0.0) == [Deliver(0, WatchBatch(50))]
+    assert stream.on_reply(reply(50, 0), 0.0) == [Deliver(0, WatchBatch(50))]
 
 
 def test_the_reply_to_a_progress_request_is_ignored() -> None:
     # etcd before 3.4.25 and 3.5.8 sends it ahead of events that are still in flight.
     stream = opened(WatchSpec(b"k", progress=True))
-    assert stream.on_reply(WatchReply(header(50), -1), 0.0) == []
+    assert stream.on_reply(reply(50, -1), 0.0) == []
     assert revisions(stream.on_reply(news(0, 11), 0.0)) == [11]
 
 
 def test_an_earlier_progress_notification_does_not_lower_a_future_start() -> None:
     stream = opened(WatchSpec(b"k", from_revision=100))
-    stream.on_reply(WatchReply(header(50), 0), 0.0)
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 100)]
+    stream.on_reply(reply(50, 0), 0.0)
+    stream.on_error(UNREACHABLE, 1.0)
+    assert reopened(stream, 1.0) == [Create(b"k", b"", 100)]
 
 
 def test_a_watcher_refused_in_its_confirmation_fails_and_the_next_is_created() -> None:
-    stream = machine()
+    stream = Driver()
     stream.add(1, WatchSpec(b"a"), 0.0)
     stream.add(2, WatchSpec(b"b"), 0.0)
     stream.on_open(0.0)
     failed, following = stream.on_reply(refused(statuses.WATCH_EMPTY_RANGE), 0.0)
     assert isinstance(failed, Fail)
     assert isinstance(failed.error, RequestError)
-    assert following == SendCreate(b"b", b"", 0)
+    assert following == Create(b"b", b"", 0)
 
 
 def test_a_refusal_by_permission_fails_immediately_without_a_user() -> None:
-    stream = machine()
+    stream = Driver()
     stream.add(1, WatchSpec(b"a"), 0.0)
     stream.on_open(0.0)
     [failed] = stream.on_reply(refused(DENIED), 0.0)
@@ -176,12 +169,12 @@ def test_a_refused_token_is_renewed_and_the_watch_created_again(reason: str) -> 
     # etcd 3.5.0 to 3.5.5 report a stale token as "permission denied" with ID 0, which belongs to a real watcher.
     stream = opened(WatchSpec(b"k"), authenticated=True)
     stream.add(1, WatchSpec(b"a"), 1.0)
-    assert stream.on_reply(refused(reason, watch_id=0), 1.0) == [CloseStream()]
-    due = stream.next_wake()
+    assert stream.on_reply(refused(reason, watch_id=0), 1.0) == [CLOSED]
+    due = stream.due
     assert due is not None
-    assert stream.tick(due) == [OpenStream(reauthenticate=True)]
-    assert stream.on_open(due) == [SendCreate(b"k", b"", 11)]
-    assert stream.on_reply(created(0, 10), due) == [SendCreate(b"a", b"", 0)]
+    assert isinstance(stream.machine.last_error, AuthenticationFailed), "the hub drops the token after this error"
+    assert stream.on_open(due) == [Create(b"k", b"", 11)]
+    assert stream.on_reply(created(0, 10), due) == [Create(b"a", b"", 0)]
     assert stream.on_reply(created(1, 10), due) == [Ready(1, 10)]
 
 
@@ -190,7 +183,7 @@ def test_a_permission_refused_again_with_a_new_token_is_final() -> None:
     stream.add(1, WatchSpec(b"a"), 1.0)
     stream.on_open(1.0)
     stream.on_reply(refused(DENIED), 1.0)
-    due = stream.next_wake() or 0.0
+    due = stream.due or 0.0
     stream.tick(due)
     stream.on_open(due)
     [failed] = stream.on_reply(refused(DENIED), due)
@@ -199,7 +192,7 @@ def test_a_permission_refused_again_with_a_new_token_is_final() -> None:
 
 
 def test_a_token_that_stays_refused_is_given_up() -> None:
-    stream = machine(authenticated=True)
+    stream = Driver(authenticated=True)
     stream.add(1, WatchSpec(b"a"), 0.0)
     now = 0.0
     for _ in range(10):
@@ -208,46 +201,46 @@ def test_a_token_that_stays_refused_is_given_up() -> None:
         if isinstance(actions[0], Fail):
             assert isinstance(actions[0].error, AuthenticationFailed)
             return
-        now = stream.next_wake() or now
+        now = stream.due or now
         stream.tick(now)
     pytest.fail("it logs in for ever")
 
 
 def test_a_watcher_ended_without_a_reason_is_created_again() -> None:
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_reply(WatchReply(header(12), 0, canceled=True), 1.0) == [CloseStream()]
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 11)]
+    assert stream.on_reply(reply(12, 0, canceled=True), 1.0) == [CLOSED]
+    assert reopened(stream, 1.0) == [Create(b"k", b"", 11)]
 
 
 @pytest.mark.parametrize("code", [statuses.UNAVAILABLE, statuses.INTERNAL, statuses.CANCELLED, statuses.UNKNOWN])
 def test_temporary_stream_errors_reopen_the_stream(code: int) -> None:
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_stream_error(RequestError("x", code=code), 1.0) == []
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 11)]
+    assert stream.on_error(RequestError("x", code=code), 1.0) == [CLOSED]
+    assert reopened(stream, 1.0) == [Create(b"k", b"", 11)]
 
 
 def test_a_rejected_certificate_ends_a_watch_only_before_the_first_success() -> None:
     error = CertificateError("expired", code=statuses.UNAVAILABLE)
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_stream_error(error, 1.0) == [], "it may be renewed"
-    stream = machine()
+    assert stream.on_error(error, 1.0) == [CLOSED], "it may be renewed"
+    stream = Driver()
     stream.add(0, WatchSpec(b"k"), 0.0)
-    assert stream.on_stream_error(error, 1.0) == [Fail(0, error)]
+    assert stream.on_error(error, 1.0) == [Fail(0, error)]
 
 
 def test_a_fatal_stream_error_fails_every_watcher() -> None:
     stream = opened(WatchSpec(b"k"), WatchSpec(b"l"))
     error = ClosedError("closed")
-    assert stream.on_stream_error(error, 1.0) == [Fail(0, error), Fail(1, error)]
-    assert stream.next_wake() is None
+    assert stream.on_error(error, 1.0) == [CLOSED, Fail(0, error), Fail(1, error)]
+    assert stream.due is None
 
 
 def test_delays_grow_while_nothing_works_and_start_over_after_a_success() -> None:
     stream = opened(WatchSpec(b"k"))
     delays, now = [], 0.0
     for _ in range(12):
-        stream.on_stream_error(UNREACHABLE, now)
-        due = stream.next_wake() or 0.0
+        stream.on_error(UNREACHABLE, now)
+        due = stream.due or 0.0
         delays.append(due - now)
         stream.tick(due)
         now = due
@@ -256,27 +249,27 @@ def test_delays_grow_while_nothing_works_and_start_over_after_a_success() -> Non
     assert max(delays) <= 2.0
     stream.on_open(now)
     stream.on_reply(created(0, 10), now)
-    stream.on_stream_error(UNREACHABLE, now)
-    assert (stream.next_wake() or 0.0) - now <= 0.05
+    stream.on_error(UNREACHABLE, now)
+    assert (stream.due or 0.0) - now <= 0.05
 
 
 def test_the_last_error_is_cleared_after_a_success() -> None:
     stream = opened(WatchSpec(b"k"))
-    stream.on_stream_error(UNREACHABLE, 0.0)
+    stream.on_error(UNREACHABLE, 0.0)
     reopened(stream, 1.0)
-    assert stream.last_error is UNREACHABLE  # nothing received from it yet
+    assert stream.machine.last_error is UNREACHABLE  # nothing received from it yet
     stream.on_reply(created(0, 10), 1.0)
-    assert stream.last_error is None
+    assert stream.machine.last_error is None
 
 
 def test_a_silent_stream_gets_a_heartbeat() -> None:
     stream = opened(WatchSpec(b"k"))
-    assert stream.next_wake() == HEARTBEAT_SECONDS
+    assert stream.due == HEARTBEAT_SECONDS
     [question] = stream.tick(HEARTBEAT_SECONDS)
-    assert isinstance(question, SendCreate)
+    assert isinstance(question, Create)
     assert question.range_end == question.key  # an empty range is always rejected immediately and never registered
     assert stream.on_reply(refused(statuses.WATCH_EMPTY_RANGE), HEARTBEAT_SECONDS + 1) == []
-    assert stream.next_wake() == 2 * HEARTBEAT_SECONDS + 1
+    assert stream.due == 2 * HEARTBEAT_SECONDS + 1
 
 
 def test_a_stream_that_does_not_answer_is_dead() -> None:
@@ -284,9 +277,10 @@ def test_a_stream_that_does_not_answer_is_dead() -> None:
     stream = opened(WatchSpec(b"k"))
     stream.tick(HEARTBEAT_SECONDS)
     late = HEARTBEAT_SECONDS + REPLY_SECONDS
-    assert stream.next_wake() == late
-    assert stream.tick(late) == [CloseStream(dead=True)]
-    assert reopened(stream, late) == [SendCreate(b"k", b"", 11)]
+    assert stream.due == late
+    assert stream.tick(late) == [CLOSED]
+    assert isinstance(stream.machine.last_error, SilentStream)
+    assert reopened(stream, late) == [Create(b"k", b"", 11)]
 
 
 def test_a_new_connection_is_no_sign_of_life() -> None:
@@ -295,31 +289,30 @@ def test_a_new_connection_is_no_sign_of_life() -> None:
     for now in (100.0, 200.0, 300.0):  # the stream hangs, so it is probed, abandoned and reopened on a new connection
         stream.tick(now)
         stream.on_open(now)
-    assert stream.lag(300.0) == 299.0
+    assert stream.machine.heard_at == 1.0
 
 
 def test_a_create_that_is_not_answered_means_a_dead_stream_too() -> None:
-    stream = machine()
+    stream = Driver()
     stream.add(1, WatchSpec(b"a"), 0.0)
     stream.on_open(0.0)
-    assert stream.tick(FIRST_REPLY_SECONDS) == [CloseStream(dead=True)]
+    assert stream.tick(FIRST_REPLY_SECONDS) == [CLOSED]
 
 
 def test_a_stream_without_watchers_is_closed_after_a_while() -> None:
     stream = opened(WatchSpec(b"k"))
     stream.remove(0, 3.0)
-    assert stream.wants_stream
-    assert stream.next_wake() == 3.0 + IDLE_SECONDS
-    assert stream.tick(3.0 + IDLE_SECONDS) == [CloseStream()]
-    assert not stream.wants_stream
+    stream.on_reply(reply(10, 0, canceled=True), 3.0)
+    assert stream.due == 3.0 + IDLE_SECONDS
+    assert stream.tick(3.0 + IDLE_SECONDS) == [CLOSED]
+    assert stream.due is None
 
 
 def test_a_broken_stream_without_watchers_is_not_opened_again() -> None:
     stream = opened(WatchSpec(b"k"))
     stream.remove(0, 3.0)
-    stream.on_stream_error(UNREACHABLE, 4.0)
-    assert not stream.wants_stream
-    assert stream.next_wake() is None
+    stream.on_error(UNREACHABLE, 4.0)
+    assert stream.due is None
 
 
 def small(value: bytes = b"v") -> int:
@@ -329,7 +322,7 @@ def small(value: bytes = b"v") -> int:
 def test_a_slow_reader_pauses_only_its_own_watcher() -> None:
     stream = opened(WatchSpec(b"k", capacity=2 * small()), WatchSpec(b"l"))
     assert revisions(stream.on_reply(news(0, 11, 12), 0.0)) == [11, 12]
-    assert stream.on_reply(news(0, 13), 0.0) == [SendCancel(0)]
+    assert stream.on_reply(news(0, 13), 0.0) == [Cancel(0)]
     assert stream.on_reply(news(0, 14), 0.0) == []
     assert revisions(stream.on_reply(news(1, 13), 0.0)) == [13]
 
@@ -337,9 +330,9 @@ def test_a_slow_reader_pauses_only_its_own_watcher() -> None:
 def test_a_paused_watcher_resumes_when_half_of_its_capacity_is_free() -> None:
     stream = opened(WatchSpec(b"k", capacity=4 * small()))
     stream.on_reply(news(0, 11, 12, 13, 14), 0.0)
-    assert stream.on_reply(news(0, 15), 0.0) == [SendCancel(0)]
+    assert stream.on_reply(news(0, 15), 0.0) == [Cancel(0)]
     assert stream.consumed(0, small(), 0.0) == []
-    assert stream.consumed(0, small(), 0.0) == [SendCreate(b"k", b"", 15)]
+    assert stream.consumed(0, small(), 0.0) == [Create(b"k", b"", 15)]
     stream.on_reply(created(1, 20), 0.0)
     assert revisions(stream.on_reply(news(1, 15, 16), 0.0)) == [15, 16]
 
@@ -352,19 +345,19 @@ def test_a_reply_larger_than_the_capacity_is_delivered_completely() -> None:
 
 def test_another_cluster_is_a_lost_history_once() -> None:
     stream = opened(WatchSpec(b"k"))
-    closing, failed = stream.on_reply(WatchReply(header(11, cluster=8), 0, events=[event(11)]), 0.0)
-    assert closing == CloseStream()
+    closing, failed = stream.on_reply(reply(11, 0, [event(11).item], cluster=8), 0.0)
+    assert closing == CLOSED
     assert isinstance(failed, Fail)
     assert isinstance(failed.error, HistoryLost)
     stream.add(1, WatchSpec(b"a"), 1.0)
     stream.on_open(1.0)
-    assert stream.on_reply(WatchReply(header(3, cluster=8), 0, created=True), 1.0) == [Ready(1, 3)]
+    assert stream.on_reply(reply(3, 0, cluster=8, created=True), 1.0) == [Ready(1, 3)]
 
 
-def behind(stream: WatchMachine) -> list[Action]:
+def behind(stream: Driver) -> list[Any]:
     """After revision 30 was seen, a reconnect finds a member at revision 20."""
     stream.on_reply(news(0, 30), 0.0)
-    stream.on_stream_error(UNREACHABLE, 1.0)
+    stream.on_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
     return stream.on_reply(created(0, 20), 1.0)
 
@@ -373,13 +366,13 @@ def test_the_history_is_verified_after_every_lost_stream() -> None:
     """Regression: a restored store that had passed the old revision went undetected, leaving stale values."""
     stream = opened(WatchSpec(b"k"), WatchSpec(b"l"))
     stream.on_reply(news(0, 30), 0.0)
-    stream.on_stream_error(UNREACHABLE, 1.0)
+    stream.on_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
     question, following = stream.on_reply(created(0, 99), 1.0)
-    assert question == Verify(b"k", 99, event(30))
+    assert question == verification(30)
     assert stream.on_reply(created(1, 99), 1.0) == [], "once for each stream"
-    closing, *failed = stream.on_verified(False, 1.0)
-    assert (following, closing) == (SendCreate(b"l", b"", 11), CloseStream())
+    closing, *failed = stream.do(lambda: stream.machine.seen.verify(RESTORED), 1.0)
+    assert (following, closing) == (Create(b"l", b"", 11), CLOSED)
     assert [type(each.error) for each in failed if isinstance(each, Fail)] == [HistoryLost, HistoryLost]
 
 
@@ -402,11 +395,10 @@ GONE = WatchEvent(EventKind.DELETE, KeyValue(b"k", mod_revision=30))
 def test_a_change_is_looked_up_in_the_history(
     change: WatchEvent, before: list[KeyValue], after: list[KeyValue], kept: bool
 ) -> None:
-    question = Verify(b"k", 30, change)
-    reads = history_request(question, b"").request.success
-    assert [(each.request_range.key, each.request_range.revision) for each in reads] == [(b"k", 29), (b"k", 30)]
+    seen = SeenHistory(7, 30, change)
+    assert seen.request(b"other") == verification(30)
     answer = TxnResult(header(40), True, (RangeResult(header(40), before), RangeResult(header(40), after)))
-    assert is_history_kept(question, answer) is kept
+    assert is_kept(seen, answer) is kept
 
 
 @pytest.mark.parametrize(
@@ -414,32 +406,32 @@ def test_a_change_is_looked_up_in_the_history(
     [
         (TxnResult(header(30), True, (RangeResult(header(30)),)), True),
         (TxnResult(header(29), True, (RangeResult(header(29)),)), False),
-        (RequestRefused("it went back", text=statuses.FUTURE_REVISION.text), False),
+        (RESTORED, False),
         (Compacted("nobody can tell"), True),
         (PermissionDenied("nobody can tell"), True),
         (UNREACHABLE, None),
     ],
 )
 def test_results_of_the_verification(answer: TxnResult | CoordError, kept: bool | None) -> None:
-    assert is_history_kept(Verify(b"k", 30), answer) is kept
+    assert is_kept(SeenHistory(7, 30), answer) is kept
 
 
 def test_the_read_before_the_watch_is_verified_too() -> None:
     newest = event(9).item
     stream = opened(WatchSpec(b"k", from_revision=11, newest=newest))
-    stream.on_stream_error(UNREACHABLE, 1.0)
+    stream.on_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
-    assert stream.on_reply(created(0, 10), 1.0) == [Verify(b"k", 10, WatchEvent(EventKind.PUT, newest))]
+    assert stream.on_reply(created(0, 10), 1.0) == [verification(9)]
 
 
 def test_a_lost_history_is_forgotten() -> None:
     stream = opened(WatchSpec(b"k"))
     behind(stream)
-    stream.on_verified(False, 1.0)
+    stream.do(lambda: stream.machine.seen.verify(RESTORED), 1.0)
     stream.add(1, WatchSpec(b"k"), 2.0)
     stream.on_open(2.0)
     stream.on_reply(created(0, 3), 2.0)
-    stream.on_stream_error(UNREACHABLE, 3.0)
+    stream.on_error(UNREACHABLE, 3.0)
     reopened(stream, 3.0)
     assert stream.on_reply(created(0, 3), 4.0) == []
 
@@ -450,44 +442,24 @@ def test_a_loss_detected_elsewhere_is_not_reported_again(cluster: int) -> None:
     stream = opened(WatchSpec(b"k"))
     stream.on_reply(news(0, 30), 0.0)
     lost = HistoryLost("a call noticed it")
-    assert stream.on_history_lost(lost) == [CloseStream(), Fail(0, lost)]
-    assert stream.add(1, WatchSpec(b"k"), 1.0) == [OpenStream()]
+    assert stream.on_error(lost, 1.0) == [CLOSED, Fail(0, lost)]
+    stream.add(1, WatchSpec(b"k"), 1.0)
     stream.on_open(1.0)
-    assert stream.on_reply(WatchReply(header(3, cluster), 0, created=True), 1.0) == [Ready(1, 3)]
+    assert stream.on_reply(reply(3, 0, cluster=cluster, created=True), 1.0) == [Ready(1, 3)]
 
 
 def test_a_loss_detected_while_there_is_no_stream() -> None:
     lost = HistoryLost("a call noticed it")
     stream = opened(WatchSpec(b"k"))
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert stream.on_history_lost(lost) == [Fail(0, lost)]
-    assert not stream.wants_stream
-    stream = machine()
-    assert stream.add(0, WatchSpec(b"k"), 0.0) == [OpenStream()]
-    assert stream.on_history_lost(lost) == [Fail(0, lost)]
-    assert stream.on_open(1.0) == [], "the shell opens it all the same"
-    assert stream.add(1, WatchSpec(b"l"), 1.0) == [SendCreate(b"l", b"", 0)]
+    stream.on_error(UNREACHABLE, 1.0)
+    assert stream.on_error(lost, 1.0) == [Fail(0, lost)]
+    assert stream.due is None
 
 
 def test_an_unanswered_verification_is_repeated_on_a_new_stream() -> None:
     stream = opened(WatchSpec(b"k"))
     question = behind(stream)
-    assert stream.on_verified(None, 1.0) == [CloseStream()]
+    assert stream.do(lambda: stream.machine.seen.verify(UNREACHABLE), 1.0) == [CLOSED]
     reopened(stream, 1.0)
-    assert stream.on_reply(created(0, 40), 1.0) == [Verify(b"k", 40, event(30))]
+    assert stream.on_reply(created(0, 40), 1.0) == [verification(30)]
     assert len(question) == 1
-
-
-def test_inputs_of_a_closed_stream_are_ignored() -> None:
-    stream = opened(WatchSpec(b"k"))
-    stream.tick(HEARTBEAT_SECONDS)
-    stream.tick(HEARTBEAT_SECONDS + REPLY_SECONDS)
-    assert stream.on_reply(news(0, 11), 20.0) == []
-    assert stream.on_stream_error(UNREACHABLE, 20.0) == []
-
-
-def test_close_ends_the_stream() -> None:
-    stream = opened(WatchSpec(b"k"))
-    assert stream.close() == [CloseStream()]
-    assert stream.close() == []
-    assert stream.next_wake() is None

@@ -5,30 +5,19 @@ from __future__ import annotations
 import random
 from collections import deque
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 
-from coord._client.watch_stream.machine import (
-    Action,
-    CloseStream,
-    Deliver,
-    Fail,
-    OpenStream,
-    Ready,
-    SendCancel,
-    SendCreate,
-    Verify,
-    WatchMachine,
-    WatchSpec,
-    batch_size,
-)
-from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
+from coord._client.watch_stream.machine import batch_size
+from coord._core.model import EventKind, KeyValue, WatchBatch, WatchEvent
 from coord._wire import statuses
-from coord._wire.watch import WatchReply
+from coord._wire.watch import WatchSpec
 from coord.errors import Compacted, Unavailable
+from coord.ops import Txn
+from tests.client.watch_stream.driver import CLOSED, Cancel, Create, Deliver, Driver, Fail, Ready, reply
 
 KEYS = [b"a", b"b", b"c"]
-CLUSTER = 5
 
 
 @dataclass
@@ -46,7 +35,7 @@ class Server:
     compacted: int = 0
     history: list[WatchEvent] = field(default_factory=list)
     watchers: dict[int, ServerWatcher] = field(default_factory=dict)
-    out: deque[WatchReply] = field(default_factory=deque)
+    out: deque[Any] = field(default_factory=deque)
     last_id: int = -1
 
     def write(self) -> None:
@@ -58,22 +47,19 @@ class Server:
     def compact(self) -> None:
         self.compacted = self.rng.randint(self.compacted, self.revision)
 
-    def header(self) -> Header:
-        return Header(cluster_id=CLUSTER, revision=self.revision)
-
-    def receive(self, request: SendCreate | SendCancel) -> None:
-        if isinstance(request, SendCancel):
+    def receive(self, request: Create | Cancel) -> None:
+        if isinstance(request, Cancel):
             if self.watchers.pop(request.watch_id, None) is not None:
-                self.out.append(WatchReply(self.header(), request.watch_id, canceled=True))
+                self.out.append(reply(self.revision, request.watch_id, canceled=True))
             return
         if request.key == request.range_end:
             reason = statuses.WATCH_EMPTY_RANGE
-            self.out.append(WatchReply(self.header(), -1, created=True, canceled=True, reason=reason))
+            self.out.append(reply(self.revision, -1, created=True, canceled=True, cancel_reason=reason))
             return
         self.last_id += 1
-        start = request.start_revision or self.revision + 1
+        start = request.revision or self.revision + 1
         self.watchers[self.last_id] = ServerWatcher(request.key, start)
-        self.out.append(WatchReply(self.header(), self.last_id, created=True))
+        self.out.append(reply(self.revision, self.last_id, created=True))
 
     def serve(self) -> None:
         """Deliver some of the pending events to one watcher."""
@@ -82,7 +68,7 @@ class Server:
         watch_id, watcher = self.rng.choice(list(self.watchers.items()))
         if watcher.next_revision < self.compacted:
             del self.watchers[watch_id]
-            self.out.append(WatchReply(Header(), watch_id, canceled=True, compact_revision=self.compacted))
+            self.out.append(reply(0, watch_id, cluster=0, canceled=True, compact_revision=self.compacted))
             return
         until = self.rng.randint(watcher.next_revision, watcher.next_revision + 6)
         events = [
@@ -94,10 +80,10 @@ class Server:
         if events:
             self.reply(watch_id, events)
         elif watcher.next_revision == self.revision + 1:
-            self.out.append(WatchReply(self.header(), watch_id))
+            self.out.append(reply(self.revision, watch_id))
 
     def reply(self, watch_id: int, events: list[WatchEvent]) -> None:
-        self.out.append(WatchReply(self.header(), watch_id, events=events))
+        self.out.append(reply(self.revision, watch_id, [event.item for event in events]))
 
     def break_stream(self) -> None:
         self.watchers.clear()
@@ -120,23 +106,18 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.server = Server(self.rng)
-        self.machine = WatchMachine(rng=self.rng)
+        self.machine = Driver()
         self.readers: dict[int, Reader] = {}
         self.done: list[Reader] = []
         self.now = 0.0
-        self.open = False
         self.tokens = 0
 
-    def do(self, actions: list[Action]) -> None:
+    def do(self, actions: list[Any]) -> None:
         for action in actions:
             match action:
-                case OpenStream():
-                    self.open = True
-                    self.do(self.machine.on_open(self.now))
-                case CloseStream():
-                    self.open = False
+                case str() if action == CLOSED:
                     self.server.break_stream()
-                case SendCreate() | SendCancel():
+                case Create() | Cancel():
                     self.server.receive(action)
                 case Deliver(token, batch):
                     self.readers[token].batches.append(batch)
@@ -150,10 +131,12 @@ class Run:
                     reader = self.readers.pop(token)
                     reader.compacted = True
                     self.done.append(reader)
-                case Verify():
-                    pass
-        if any(isinstance(action, Verify) for action in actions):  # requested after all the others were applied
-            self.do(self.machine.on_verified(self.rng.choice([True, None]), self.now))
+        if self.machine.open and any(isinstance(action, Txn) for action in actions) and self.rng.random() < 0.5:
+            self.do(self.machine.do(lambda: self.machine.machine.seen.verify(Unavailable("no response")), self.now))
+
+    def tick(self) -> None:
+        reopens = self.machine.due is not None and self.machine.due <= self.now
+        self.do(self.machine.on_open(self.now) if reopens else self.machine.tick(self.now))
 
     def step(self) -> None:
         self.now += self.rng.random()
@@ -173,10 +156,10 @@ class Run:
         elif roll < 0.84:
             self.server.compact()
         else:
-            self.do(self.machine.tick(self.now))
+            self.tick()
 
     def hand_over(self) -> None:
-        if not self.open:
+        if not self.machine.open:
             return
         if self.server.out and self.rng.random() < 0.7:
             self.do(self.machine.on_reply(self.server.out.popleft(), self.now))
@@ -205,25 +188,23 @@ class Run:
             self.do(self.machine.remove(token, self.now))
 
     def fail(self) -> None:
-        if self.open:
-            self.open = False
-            self.server.break_stream()
-            self.do(self.machine.on_stream_error(Unavailable("broken", code=14), self.now))
+        if self.machine.open:
+            self.do(self.machine.on_error(Unavailable("broken", code=14), self.now))
 
     def settle(self) -> None:
         """Deliver all outstanding responses."""
         for _ in range(3000):
             if all(len(reader.batches) == len(self.expected(reader)) for reader in self.readers.values()):
                 return
-            due = self.machine.next_wake()
-            if not self.open and due is not None:
+            due = self.machine.due
+            if not self.machine.open and due is not None:
                 self.now = max(self.now, due)
-                self.do(self.machine.tick(self.now))
+                self.tick()
             for token, reader in list(self.readers.items()):
                 while reader.waiting and token in self.readers:
                     self.do(self.machine.consumed(token, reader.waiting.popleft(), self.now))
             self.server.serve()
-            while self.open and self.server.out:
+            while self.machine.open and self.server.out:
                 self.do(self.machine.on_reply(self.server.out.popleft(), self.now))
 
     def expected(self, reader: Reader) -> list[tuple[int, list[WatchEvent]]]:
@@ -259,10 +240,10 @@ def test_the_schedules_cover_every_kind_of_failure() -> None:
     for seed in range(40):
         run = Run(seed)
         for _ in range(600):
-            before = run.open
+            before = run.machine.open
             run.step()
-            resumed += run.open and not before
-            paused += any("PAUSED" in str(each.phase) for each in run.machine._watchers.values())
+            resumed += run.machine.open and not before
+            paused += bool(run.machine.machine.paused)
         compacted += sum(reader.compacted for reader in run.done)
         batches += sum(len(reader.batches) for reader in [*run.done, *run.readers.values()])
     assert min(compacted, paused, resumed) > 20

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import groupby
 from typing import TYPE_CHECKING
 
 from coord._client.watch_stream.inbox import Inbox
-from coord._client.watch_stream.machine import WatchSpec
-from coord._core.model import WatchBatch
 from coord._wire import rpc_pb2
-from coord._wire.watch import create_request, read_reply
+from coord._wire.watch import WatchSpec, create_request, read_events
 from coord.errors import Compacted, CoordError
 
 if TYPE_CHECKING:
@@ -52,10 +49,7 @@ class SimWatcher:
 
     def request(self) -> rpc_pb2.WatchCreateRequest:
         """Build the watch request."""
-        spec = self.spec
-        return create_request(
-            spec.key, spec.range_end, self.next_revision, puts=spec.puts, deletes=spec.deletes
-        ).create_request
+        return create_request(self.spec, self.next_revision).create_request
 
 
 class SimHub:
@@ -111,14 +105,14 @@ class SimHub:
         """Deliver the next response to the reader."""
         if watcher.stream is None:
             return
-        reply = read_reply(rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b""))
+        reply = rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b"")
         if reply.canceled:
             self.drop([watcher.token])
-            watcher.inbox.fail(Compacted(reply.reason, compact_revision=reply.compact_revision))
+            watcher.inbox.fail(Compacted(reply.cancel_reason, compact_revision=reply.compact_revision))
             return
-        for revision, events in groupby(reply.events, lambda event: event.item.mod_revision):
-            watcher.next_revision = revision + 1
-            watcher.inbox.push(watcher.token, WatchBatch(revision, tuple(events)))
+        for batch in read_events(reply):
+            watcher.next_revision = batch.revision + 1
+            watcher.inbox.push(watcher.token, batch)
 
     def disconnect(self) -> None:
         """Drop the streams. Every watcher resumes from where it was."""
