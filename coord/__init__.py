@@ -26,179 +26,91 @@ from coord._core.version import __version__ as __version__
 # Names are imported on first use. After a change of these imports, run `python -m tools.generate`.
 if TYPE_CHECKING:
     from coord import aio as aio
-    from coord import errors, events, ops, types
-    from coord._api.functions import (
-        barrier,
-        cache,
-        config,
-        counter,
-        discover,
-        double_barrier,
-        drains,
-        election,
-        event,
-        every,
-        instances,
-        latch,
-        lock,
-        lock_graph,
-        locks,
-        monitor,
-        once,
-        partitioner,
-        party,
-        periodic_job,
-        progress,
-        queue,
-        rate_limit,
-        register,
-        rlock,
-        rwlock,
-        semaphore,
-        sequence,
-        service,
-        serving,
-        stm,
-        synchronized,
-        topic,
-        unique,
-    )
-    from coord._client._blocking.client import Client
-    from coord._client.default_client.blocking import (
-        configure,
-        connect,
-        connect_as_default,
-        default_client,
-        use_as_default,
-    )
-    from coord._client.tls import Tls
-    from coord._core.model import DEFAULT, ConnectionState, KeyValue
-    from coord._core.shutdown import shutdown
-    from coord._core.signals import exit_on_sigterm
-    from coord.errors import (
-        AlreadyDone,
-        AlreadyRunning,
-        AuthenticationFailed,
-        BarrierBroken,
-        CallTimeout,
-        ClosedError,
-        ConfigInvalid,
-        CoordError,
-        JobLost,
-        LeadershipLost,
-        LocalServerNotice,
-        LockLost,
-        LockTimeout,
-        NoInstances,
-        NotOwner,
-        OutcomeUnknown,
-        QueueEmpty,
-        QueueFull,
-        RequestRefused,
-        Unavailable,
-        UsageError,
-        WaitTimeout,
-    )
-    from coord.events import add_listener
-    from coord.recipes._blocking._base.guard import Guard
-    from coord.recipes._blocking.config.config import Config
-    from coord.recipes._blocking.election import Election, Leadership
-    from coord.recipes._blocking.locks.lock import Lock
-    from coord.recipes._blocking.queue.job import Job
-    from coord.recipes._blocking.queue.queue import Queue
-    from coord.recipes._blocking.registry.discover import View
-    from coord.recipes._blocking.registry.register import Registration
-    from coord.recipes.config.state import ConfigChange
-    from coord.recipes.queue.gate import QueueGate
-    from coord.recipes.registry.instance import Instance
-
-    __all__ = [
-        "DEFAULT",
-        "AlreadyDone",
-        "AlreadyRunning",
-        "AuthenticationFailed",
-        "BarrierBroken",
-        "CallTimeout",
-        "Client",
-        "ClosedError",
-        "Config",
-        "ConfigChange",
-        "ConfigInvalid",
-        "ConnectionState",
-        "CoordError",
-        "Election",
-        "Guard",
-        "Instance",
-        "Job",
-        "JobLost",
-        "KeyValue",
-        "Leadership",
-        "LeadershipLost",
-        "LocalServerNotice",
-        "Lock",
-        "LockLost",
-        "LockTimeout",
-        "NoInstances",
-        "NotOwner",
-        "OutcomeUnknown",
-        "Queue",
-        "QueueEmpty",
-        "QueueFull",
-        "QueueGate",
-        "Registration",
-        "RequestRefused",
-        "Tls",
-        "Unavailable",
-        "UsageError",
-        "View",
-        "WaitTimeout",
-        "add_listener",
-        "barrier",
-        "cache",
-        "config",
-        "configure",
-        "connect",
-        "connect_as_default",
-        "counter",
-        "default_client",
-        "discover",
-        "double_barrier",
-        "drains",
-        "election",
-        "errors",
-        "event",
-        "events",
-        "every",
-        "exit_on_sigterm",
-        "instances",
-        "latch",
-        "lock",
-        "lock_graph",
-        "locks",
-        "monitor",
-        "once",
-        "ops",
-        "partitioner",
-        "party",
-        "periodic_job",
-        "progress",
-        "queue",
-        "rate_limit",
-        "register",
-        "rlock",
-        "rwlock",
-        "semaphore",
-        "sequence",
-        "service",
-        "serving",
-        "shutdown",
-        "stm",
-        "synchronized",
-        "topic",
-        "types",
-        "unique",
-        "use_as_default",
-    ]
+    from coord import errors as errors
+    from coord import events as events
+    from coord import ops as ops
+    from coord import types as types
+    from coord._api.functions import barrier as barrier
+    from coord._api.functions import cache as cache
+    from coord._api.functions import config as config
+    from coord._api.functions import counter as counter
+    from coord._api.functions import discover as discover
+    from coord._api.functions import double_barrier as double_barrier
+    from coord._api.functions import drains as drains
+    from coord._api.functions import election as election
+    from coord._api.functions import event as event
+    from coord._api.functions import every as every
+    from coord._api.functions import instances as instances
+    from coord._api.functions import latch as latch
+    from coord._api.functions import lock as lock
+    from coord._api.functions import lock_graph as lock_graph
+    from coord._api.functions import locks as locks
+    from coord._api.functions import monitor as monitor
+    from coord._api.functions import once as once
+    from coord._api.functions import partitioner as partitioner
+    from coord._api.functions import party as party
+    from coord._api.functions import periodic_job as periodic_job
+    from coord._api.functions import progress as progress
+    from coord._api.functions import queue as queue
+    from coord._api.functions import rate_limit as rate_limit
+    from coord._api.functions import register as register
+    from coord._api.functions import rlock as rlock
+    from coord._api.functions import rwlock as rwlock
+    from coord._api.functions import semaphore as semaphore
+    from coord._api.functions import sequence as sequence
+    from coord._api.functions import service as service
+    from coord._api.functions import serving as serving
+    from coord._api.functions import stm as stm
+    from coord._api.functions import synchronized as synchronized
+    from coord._api.functions import topic as topic
+    from coord._api.functions import unique as unique
+    from coord._client._blocking.client import Client as Client
+    from coord._client.default_client.blocking import configure as configure
+    from coord._client.default_client.blocking import connect as connect
+    from coord._client.default_client.blocking import connect_as_default as connect_as_default
+    from coord._client.default_client.blocking import default_client as default_client
+    from coord._client.default_client.blocking import use_as_default as use_as_default
+    from coord._client.tls import Tls as Tls
+    from coord._core.model import DEFAULT as DEFAULT
+    from coord._core.model import ConnectionState as ConnectionState
+    from coord._core.model import KeyValue as KeyValue
+    from coord._core.shutdown import shutdown as shutdown
+    from coord._core.signals import exit_on_sigterm as exit_on_sigterm
+    from coord.errors import AlreadyDone as AlreadyDone
+    from coord.errors import AlreadyRunning as AlreadyRunning
+    from coord.errors import AuthenticationFailed as AuthenticationFailed
+    from coord.errors import BarrierBroken as BarrierBroken
+    from coord.errors import CallTimeout as CallTimeout
+    from coord.errors import ClosedError as ClosedError
+    from coord.errors import ConfigInvalid as ConfigInvalid
+    from coord.errors import CoordError as CoordError
+    from coord.errors import JobLost as JobLost
+    from coord.errors import LeadershipLost as LeadershipLost
+    from coord.errors import LocalServerNotice as LocalServerNotice
+    from coord.errors import LockLost as LockLost
+    from coord.errors import LockTimeout as LockTimeout
+    from coord.errors import NoInstances as NoInstances
+    from coord.errors import NotOwner as NotOwner
+    from coord.errors import OutcomeUnknown as OutcomeUnknown
+    from coord.errors import QueueEmpty as QueueEmpty
+    from coord.errors import QueueFull as QueueFull
+    from coord.errors import RequestRefused as RequestRefused
+    from coord.errors import Unavailable as Unavailable
+    from coord.errors import UsageError as UsageError
+    from coord.errors import WaitTimeout as WaitTimeout
+    from coord.events import add_listener as add_listener
+    from coord.recipes._blocking._base.guard import Guard as Guard
+    from coord.recipes._blocking.config.config import Config as Config
+    from coord.recipes._blocking.election import Election as Election
+    from coord.recipes._blocking.election import Leadership as Leadership
+    from coord.recipes._blocking.locks.lock import Lock as Lock
+    from coord.recipes._blocking.queue.job import Job as Job
+    from coord.recipes._blocking.queue.queue import Queue as Queue
+    from coord.recipes._blocking.registry.discover import View as View
+    from coord.recipes._blocking.registry.register import Registration as Registration
+    from coord.recipes.config.state import ConfigChange as ConfigChange
+    from coord.recipes.queue.gate import QueueGate as QueueGate
+    from coord.recipes.registry.instance import Instance as Instance
 else:
 
     def __getattr__(name: str) -> object:

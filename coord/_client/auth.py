@@ -5,14 +5,17 @@ Keys in permissions are absolute: the client's namespace is not prepended.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from coord._client.caller import AsyncCaller
 from coord._client.calls import Call, no_result
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
-from coord._wire import methods, users
+from coord._wire import auth_pb2, convert, methods
+
+T = TypeVar("T")
 
 
 def _change(method: methods.Method, **fields: Any) -> Call[None]:
@@ -20,9 +23,20 @@ def _change(method: methods.Method, **fields: Any) -> Call[None]:
     return Call(method, method.request(**fields), no_result, write=True)
 
 
-def _grant(role: str, access: Access, start: bytes, end: bytes) -> Call[None]:
-    request = users.grant(role, Permission(access, start, end))
-    return Call(methods.ROLE_GRANT_PERMISSION, request, no_result, write=True)
+def _query(method: methods.Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
+    return Call(method, method.request(**fields), read)
+
+
+def _roles(response: Any) -> tuple[str, ...]:
+    return tuple(response.roles)
+
+
+def _status(response: Any) -> AuthStatus:
+    return AuthStatus(convert.header(response.header), response.enabled, response.authRevision)
+
+
+def _permissions(response: Any) -> tuple[Permission, ...]:
+    return tuple(Permission(Access(each.permType), each.key, each.range_end) for each in response.perm)
 
 
 class AsyncAuth:
@@ -54,9 +68,7 @@ class AsyncAuth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(
-            Call(methods.AUTH_STATUS, methods.AUTH_STATUS.request(), users.auth_status), timeout
-        )
+        return await self._caller.run(_query(methods.AUTH_STATUS, _status), timeout)
 
     async def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
         """Add a user. Without a password, it can only authenticate with a client certificate.
@@ -64,8 +76,8 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        request = users.user_add(name, password)
-        await self._caller.run(Call(methods.USER_ADD, request, no_result, write=True), timeout)
+        options = auth_pb2.UserAddOptions(no_password=password is None)
+        await self._caller.run(_change(methods.USER_ADD, name=name, password=password, options=options), timeout)
 
     async def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -89,7 +101,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
+        return await self._caller.run(_query(methods.USER_GET, _roles, name=name), timeout)
 
     async def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -97,7 +109,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
+        return await self._caller.run(_query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
     async def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -137,9 +149,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(
-            Call(methods.ROLE_GET, methods.ROLE_GET.request(role=role), users.permissions), timeout
-        )
+        return await self._caller.run(_query(methods.ROLE_GET, _permissions, role=role), timeout)
 
     async def roles(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles.
@@ -147,7 +157,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
+        return await self._caller.run(_query(methods.ROLE_LIST, _roles), timeout)
 
     async def grant(
         self,
@@ -167,7 +177,8 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        await self._caller.run(_grant(role, access, start, end), timeout)
+        permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
+        await self._caller.run(_change(methods.ROLE_GRANT_PERMISSION, name=role, perm=permission), timeout)
 
     async def revoke(
         self,
@@ -185,5 +196,5 @@ class AsyncAuth:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        request = users.revoke(role, *span(key, prefix=prefix, from_key=from_key, range_end=range_end))
-        await self._caller.run(Call(methods.ROLE_REVOKE_PERMISSION, request, no_result, write=True), timeout)
+        start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
+        await self._caller.run(_change(methods.ROLE_REVOKE_PERMISSION, role=role, key=start, range_end=end), timeout)

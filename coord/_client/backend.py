@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 import weakref
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, TypeVar, overload
+from typing import Any, Final, Protocol, TypeVar
 
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.keeper import Keeper, Outcome
@@ -18,14 +19,14 @@ from coord._client.leases.renewal import LeaseSession
 from coord._client.watch_stream.inbox import Inbox
 from coord._client.watch_stream.machine import batch_size
 from coord._core import clock
-from coord._core.backend import Session, WatchTarget
+from coord._core.backend import Backend, Session, WatchTarget
 from coord._core.error_groups import TRANSIENT
-from coord._core.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
+from coord._core.model import TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, LeaseNotFound, OutcomeUnknown, Unavailable
-from coord.ops import Get, Txn
+from coord.ops import Txn
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ class HasKeeper(Protocol):
         ...
 
 
-class BackendBase:
+class BackendBase(Backend):
     """Implements `Backend`. Subclasses define how to wait and how to send requests."""
 
     timeout: float | None = 5.0
@@ -79,30 +80,19 @@ class BackendBase:
     # --- defined by subclasses
 
     @property
+    @abstractmethod
     def closed(self) -> bool:
         """Whether the client is closing or closed."""
-        raise NotImplementedError
 
-    async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
-        """See `Backend.range`."""
-        raise NotImplementedError
-
+    @abstractmethod
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         """Commit a `Txn` or a `Join`."""
-        raise NotImplementedError
 
-    async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """See `Backend.grant`."""
-        raise NotImplementedError
-
-    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
-        """See `Backend.time_to_live`."""
-        raise NotImplementedError
-
+    @abstractmethod
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         """Delete keys, even if the caller is cancelled, and return how many existed."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def _wait(
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
     ) -> T | None:
@@ -114,7 +104,6 @@ class BackendBase:
             LeaseLost: If `session` was lost.
             ClosedError: If the client was closed.
         """
-        raise NotImplementedError
 
     # --- the backend
 
@@ -147,16 +136,6 @@ class BackendBase:
         """See `Backend.txn`."""
         result: TxnResult = await self._commit(request, deadline=deadline)
         return result
-
-    async def wait(self, attempt: Callable[[], T | None], listen: Listen) -> T:
-        """Wait until `attempt` returns a value; see `_wait`.
-
-        Raises:
-            ClosedError: If the client was closed.
-        """
-        got = await self._wait(attempt, listen, until=None)
-        assert got is not None  # there is no deadline
-        return got
 
     async def sleep(self, *, until: float, session: Session | None = None) -> None:
         """See `Backend.sleep`."""
@@ -193,12 +172,6 @@ class BackendBase:
         assert isinstance(session, LeaseSession)  # sessions only ever come from this backend
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
-    @overload
-    async def claim(self, ticket: Any, request: Txn, *, deadline: float | None) -> TxnResult: ...
-
-    @overload
-    async def claim(self, ticket: Any, request: Join, *, deadline: float | None) -> Joined: ...
-
     async def claim(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
         """See `Backend.claim`."""
         ledger: Ledger = ticket.ledger
@@ -215,12 +188,10 @@ class BackendBase:
             ledger.end_claim(ticket)
             self.keeper.lease_expired(session.lease)
             raise session.loss() from error
-        except (CallTimeout, Unavailable):
+        except CoordError as error:
             ledger.end_claim(ticket)
-            session.check()
-            raise
-        except CoordError:
-            ledger.end_claim(ticket)
+            if isinstance(error, CallTimeout | Unavailable):
+                session.check()
             raise
         ledger.end_claim(ticket)
         session.check()
@@ -253,8 +224,7 @@ class BackendBase:
 
     def limit(self, ticket: Any, until: float, over: Callable[[], None]) -> bool:
         """See `Backend.limit`."""
-        ledger: Ledger = ticket.ledger
-        return ledger.limit(ticket, until, over)
+        return bool(ticket.ledger.limit(ticket, until, over))
 
     def spent(self, ticket: Any, *, sent: float) -> None:
         """See `Backend.spent`."""
@@ -263,16 +233,13 @@ class BackendBase:
 
     def watch(self, targets: Sequence[WatchTarget], *, from_revision: int) -> Watching:
         """See `Backend.watch`."""
-        return self.watching(
+        return Watching(
+            self,
             [
                 WatchSpec(each.key, each.range_end, from_revision, each.puts, each.deletes, newest=each.newest)
                 for each in targets
-            ]
+            ],
         )
-
-    def watching(self, specs: Sequence[WatchSpec]) -> Watching:
-        """Like `watch`, but with all watcher options."""
-        return Watching(self, self._hub, specs)
 
     def declare(
         self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
@@ -285,16 +252,15 @@ class BackendBase:
 class Watching:
     """See `coord._core.backend.Watching`."""
 
-    def __init__(self, backend: BackendBase, hub: Hub, specs: Sequence[WatchSpec]) -> None:
+    def __init__(self, backend: BackendBase, specs: Sequence[WatchSpec]) -> None:
         self._backend = backend
-        self._hub = hub
+        hub = self._hub = backend._hub
         self._inbox = Inbox()
         self._tokens: list[int] = []
         # Register first, so that garbage collection cancels earlier watchers if this loop is interrupted.
         self._finalizer = weakref.finalize(self, hub.drop, self._tokens)
         for spec in specs:
             self._tokens.append(hub.add(spec, self._inbox))
-        self._count = len(specs)
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
@@ -313,7 +279,9 @@ class Watching:
             CallTimeout: If the deadline expired. The client keeps trying.
             CoordError: If the watch ended.
         """
-        got = await self._backend._wait(lambda: self._inbox.confirmed(self._count), self._inbox.listen, until=deadline)
+        got = await self._backend._wait(
+            lambda: self._inbox.confirmed(len(self._tokens)), self._inbox.listen, until=deadline
+        )
         if got is None:
             raise _timed_out("the server did not confirm the watch in time", self._hub.trouble())
         return got
@@ -324,15 +292,10 @@ class Watching:
         self._inbox.fail(ClosedError("the watch was closed"))
 
     @property
-    def lag(self) -> float:
-        """Seconds since the server last responded."""
-        return self._hub.lag()
-
-    @property
     def silence(self) -> float | None:
         """See `coord._core.backend.Watching.silence`."""
         try:
-            return None if self._inbox.confirmed(self._count) is None else self._hub.lag()
+            return None if self._inbox.confirmed(len(self._tokens)) is None else self._hub.lag()
         except CoordError:
             return None  # next() raises it
 

@@ -13,9 +13,10 @@ import logging
 import threading
 import time
 import weakref
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 from coord._client.backend import BackendBase
 from coord._client.connection.health import HealthMonitor
@@ -38,53 +39,112 @@ STOP_SECONDS: Final = 2.0
 TaskFunction = Callable[[Backend], Coroutine[Any, Any, None]]
 
 
-class BackgroundTask:
-    """A background task of a blocking client. It starts immediately, in a thread.
-
-    Args:
-        backend: The backend of the client.
-        task: The coroutine function to run.
-        name: Used in log messages and as the thread name.
+class _Task(ABC):
+    """A background task. It starts immediately.
 
     Attributes:
+        name: Used in log messages, and as the name of the thread or task.
+        error: The exception the task failed with, or None if it is running, returned or was stopped.
         outlasts_close: Whether client shutdown and process exit wait for the task indefinitely. Such a task holds
             ownership while it runs a user function, so revoking its leases early would allow a second owner.
     """
 
     outlasts_close = False
 
-    def __init__(self, backend: BlockingBackend, function: TaskFunction, name: str) -> None:
+    def __init__(self, backend: BackendBase, name: str) -> None:
         self.name = name
+        self.error: BaseException | None = None
+        self._backend = backend
         self._stop = OneShotEvent()
-        self._error: BaseException | None = None
         self._generation = fork.generation
+
+    def __repr__(self) -> str:
+        state = "running" if self.running else "ended" if self.error is None else f"failed: {self.error!r}"
+        return f"<Background {self.name!r} {state}>"
+
+    @property
+    @abstractmethod
+    def running(self) -> bool:
+        """Whether the task is running."""
+
+    def end(self) -> None:
+        """Stop the task without waiting."""
+        self._stop.fire()
+
+    def _failed(self, error: BaseException) -> None:
+        if isinstance(error, ClosedError) and (self._stop.fired or self._backend.closed):
+            return  # this is how a task is stopped
+        self.error = error
+        if isinstance(error, ClosedError) and is_exiting():
+            logger.info("the background task %r ended with the process: %s", self.name, error)
+        else:
+            logger.error("the background task %r failed", self.name, exc_info=error)
+
+    def _check_result(self) -> None:
+        if self._generation != fork.generation:
+            raise ForkedError("the background task runs in the parent process")
+        if self.running:
+            raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
+        if self.error is not None:
+            raise self.error
+
+    def _log_overdue(self) -> None:
+        consequence = "; waiting for it" if self.outlasts_close else ""
+        logger.warning("the background task %r did not stop in time%s", self.name, consequence)
+
+
+T = TypeVar("T", bound=_Task)
+
+
+class _Tasks(Generic[T]):
+    """The background tasks of one client.
+
+    There is no lock, since a signal handler that closes the client may interrupt the thread that starts a task.
+    """
+
+    _new_task: Callable[..., T]
+
+    def __init__(self, backend: BackendBase) -> None:
+        self._backend: Any = backend
+        self._handles: dict[T, None] = {}
+        self._closed = False
+
+    def start(self, function: TaskFunction, *, name: str) -> T:
+        """Run `function` until it returns, is stopped, or the client is closed.
+
+        Raises:
+            ClosedError: If the client was closed.
+        """
+        if self._closed:
+            raise ClosedError("the client was closed")
+        for each in tuple(self._handles):
+            if not each.running:
+                self._handles.pop(each, None)
+        handle = self._new_task(self._backend, function, name)
+        self._handles[handle] = None
+        if self._closed:
+            handle.end()  # a concurrent `close` may have missed this task
+        return handle
+
+
+class BackgroundTask(_Task):
+    """A background task of a blocking client, which runs in a thread."""
+
+    def __init__(self, backend: BlockingBackend, function: TaskFunction, name: str) -> None:
+        super().__init__(backend, name)
         scoped = backend.scoped(self._stop)
         self._thread = threading.Thread(target=self._run, args=(function, scoped), name=f"coord-{name}", daemon=True)
         self._thread.start()
-
-    def __repr__(self) -> str:
-        return f"<Background {self.name!r} {_state(self.running, self._error)}>"
 
     @property
     def running(self) -> bool:
         """Whether the task is running."""
         return self._thread.is_alive()
 
-    @property
-    def error(self) -> BaseException | None:
-        """The exception the task failed with, or None if it is running, returned or was stopped."""
-        return self._error
-
-    def end(self) -> None:
-        """Stop the task without waiting."""
-        self._stop.fire()
-
     def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
         """Stop the task by raising `ClosedError` in its current wait. Return whether it exited within `timeout`."""
         self.end()
-        if self._thread is not threading.current_thread():
-            join(self._thread, timeout_seconds(timeout, None))
-        return not self._thread.is_alive()
+        return self._thread is not threading.current_thread() and join(self._thread, timeout_seconds(timeout, None))
 
     def abandon(self) -> None:
         """Like `end`, but safe to call from a finalizer."""
@@ -98,57 +158,25 @@ class BackgroundTask:
             ForkedError: If it runs in the parent process.
             BaseException: The exception the task failed with.
         """
-        _check_process(self._generation)
-        if not join(self._thread, timeout_seconds(timeout, None)):
-            raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
-        if self._error is not None:
-            raise self._error
+        if self._generation == fork.generation:
+            join(self._thread, timeout_seconds(timeout, None))
+        self._check_result()
 
     def _run(self, function: TaskFunction, backend: Backend) -> None:
         try:
             run_blocking(function(backend))
-        except ClosedError as error:
-            if not self._stop.fired and not _is_closed(backend):
-                self._failed(error)
         except BaseException as error:  # noqa: BLE001 - the handle reports every error
             self._failed(error)
 
-    def _failed(self, error: BaseException) -> None:
-        self._error = error
-        _log_failure(self.name, error)
 
+class BackgroundTasks(_Tasks[BackgroundTask]):
+    """The background tasks of one blocking client."""
 
-class BackgroundTasks:
-    """The background tasks of one blocking client.
-
-    There is no lock, since a signal handler that closes the client may interrupt the thread that starts a task.
-    """
+    _new_task = BackgroundTask
 
     def __init__(self, backend: BlockingBackend) -> None:
-        self._backend = backend
-        self._handles: dict[BackgroundTask, None] = {}
-        self._closed = False
+        super().__init__(backend)
         _groups.add(self)
-
-    def start(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """Run `function` in a thread until it returns, is stopped, or the client is closed.
-
-        Raises:
-            ClosedError: If the client was closed.
-        """
-        if self._closed:
-            raise ClosedError("the client was closed")
-        handle = BackgroundTask(self._backend, function, name)
-        self._add(handle)
-        return handle
-
-    def _add(self, handle: BackgroundTask) -> None:
-        for each in tuple(self._handles):
-            if not each.running:
-                self._handles.pop(each, None)
-        self._handles[handle] = None
-        if self._closed:
-            handle.end()  # a concurrent `close` may have missed this task
 
     def close(self) -> None:
         """Stop all tasks and wait a bounded time. The backend stays open so that they can clean up."""
@@ -160,7 +188,7 @@ class BackgroundTasks:
         for handle in handles:
             ended = handle.stop(timeout=max(0.0, deadline - time.monotonic()))
             if not ended and handle._thread is not threading.current_thread() and not is_exiting():
-                _log_overdue(handle)
+                handle._log_overdue()
         self._finish_work(deadline)
 
     def _finish_work(self, deadline: float | None = None) -> None:
@@ -172,7 +200,7 @@ class BackgroundTasks:
         for handle in handles:
             if not handle.stop(timeout=max(0.0, deadline - time.monotonic())):
                 if is_exiting():
-                    _log_overdue(handle)  # otherwise `close` has logged it
+                    handle._log_overdue()  # otherwise `close` has logged it
                 self._backend.end_waits()
                 handle.stop(timeout=None)
 
@@ -188,53 +216,30 @@ def _finish_at_exit() -> None:
 at_exit(ExitStage.FINISH_TASKS, _finish_at_exit)
 
 
-class AsyncBackgroundTask:
-    """A background task of an asyncio client. It starts immediately, in a task.
+class AsyncBackgroundTask(_Task):
+    """A background task of an asyncio client, which runs in a task."""
 
-    Args:
-        backend: The backend of the client.
-        task: The coroutine function to run.
-        name: Used in log messages and as the task name.
-
-    Attributes:
-        outlasts_close: As in `BackgroundTask`.
-    """
-
-    outlasts_close = False
-
-    def __init__(self, backend: Backend, function: TaskFunction, name: str) -> None:
-        self.name = name
-        self._backend = backend
-        self._error: BaseException | None = None
-        self._generation = fork.generation
-        self._stopping = False
-        self._task = asyncio.create_task(self._run(function, backend), name=f"coord-{name}")
-
-    def __repr__(self) -> str:
-        return f"<Background {self.name!r} {_state(self.running, self._error)}>"
+    def __init__(self, backend: BackendBase, function: TaskFunction, name: str) -> None:
+        super().__init__(backend, name)
+        self._task = asyncio.create_task(self._run(function), name=f"coord-{name}")
+        self._stop.listen(self._task.cancel)
 
     @property
     def running(self) -> bool:
         """Whether the task is running."""
         return self._generation == fork.generation and not self._task.done()
 
-    @property
-    def error(self) -> BaseException | None:
-        """The exception the task failed with, or None if it is running, returned or was stopped."""
-        return self._error
-
     async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
         """Cancel the task. Return whether it finished within `timeout` seconds."""
-        if self._generation != fork.generation:
-            return True  # it runs in the event loop of the parent process
-        self.end()
-        if self._task is not asyncio.current_task():
-            await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
-        return self._task.done()
+        if self.running:
+            self.end()
+            if self._task is not asyncio.current_task():
+                await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
+        return not self.running
 
     def abandon(self) -> None:
         """Stop the task without waiting. Safe to call from a finalizer in any thread."""
-        if self._generation == fork.generation:
+        if self.running:
             with contextlib.suppress(RuntimeError):  # the loop was closed
                 self._task.get_loop().call_soon_threadsafe(self.end)
 
@@ -246,56 +251,25 @@ class AsyncBackgroundTask:
             ForkedError: If it runs in the parent process.
             BaseException: The exception the task failed with.
         """
-        _check_process(self._generation)
-        await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
-        if not self._task.done():
-            raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
-        if self._error is not None:
-            raise self._error
+        if self.running:
+            await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
+        self._check_result()
 
-    def end(self) -> None:
-        """Cancel the task without waiting."""
-        self._stopping = True
-        self._task.cancel()
-
-    async def _run(self, function: TaskFunction, backend: Backend) -> None:
+    async def _run(self, function: TaskFunction) -> None:
         try:
-            await function(backend)
+            await function(self._backend)
         except asyncio.CancelledError:
-            if not self._stopping:
+            if not self._stop.fired:
                 logger.warning("the background task %r was cancelled, but not by its client", self.name)
             raise
-        except ClosedError as error:
-            if not self._stopping and not _is_closed(backend):
-                self._failed(error)
         except Exception as error:  # noqa: BLE001 - the handle reports every error
             self._failed(error)
 
-    def _failed(self, error: BaseException) -> None:
-        self._error = error
-        _log_failure(self.name, error)
 
-
-class AsyncBackgroundTasks:
+class AsyncBackgroundTasks(_Tasks[AsyncBackgroundTask]):
     """The background tasks of one asyncio client."""
 
-    def __init__(self, backend: BackendBase) -> None:
-        self._backend = backend
-        self._handles: list[AsyncBackgroundTask] = []
-        self._closed = False
-
-    def start(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """Run `function` in a task until it returns, is stopped, or the client is closed.
-
-        Raises:
-            ClosedError: If the client was closed.
-        """
-        if self._closed:
-            raise ClosedError("the client was closed")
-        self._handles = [each for each in self._handles if each.running]
-        handle = AsyncBackgroundTask(self._backend, function, name)
-        self._handles.append(handle)
-        return handle
+    _new_task = AsyncBackgroundTask
 
     async def close(self) -> None:
         """Cancel all tasks and wait a bounded time. The backend stays open so that they can clean up."""
@@ -304,22 +278,17 @@ class AsyncBackgroundTasks:
         # waits, it gets ClosedError.
         caller = asyncio.current_task()
         handles = [each for each in self._handles if each.running and each._task is not caller]
-        self._handles = []
+        self._handles.clear()
         for handle in handles:
             handle.end()
         if handles:
             await asyncio.wait([handle._task for handle in handles], timeout=STOP_SECONDS)
         for handle in handles:
             if handle.running:
-                _log_overdue(handle)
+                handle._log_overdue()
         for handle in handles:
             if handle.outlasts_close and handle.running:
                 await asyncio.wait([handle._task])
-
-
-def _log_overdue(handle: BackgroundTask | AsyncBackgroundTask) -> None:
-    consequence = "; waiting for it" if handle.outlasts_close else ""
-    logger.warning("the background task %r did not stop in time%s", handle.name, consequence)
 
 
 def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> TaskFunction:
@@ -330,8 +299,9 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
     async def listen(backend: Backend) -> None:
         assert isinstance(backend, BackendBase)
         try:
-            while True:
-                event = await backend.wait(lambda: events.popleft() if events else None, monitor.listen)
+            while event := await backend._wait(
+                lambda: events.popleft() if events else None, monitor.listen, until=None
+            ):
                 try:
                     answer = callback(event)
                     if inspect.isawaitable(answer):
@@ -342,26 +312,3 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
             remove()
 
     return listen
-
-
-def _is_closed(backend: Backend) -> bool:
-    """Return whether the client was closed, in which case a task's ClosedError is not a failure."""
-    return isinstance(backend, BackendBase) and backend.closed
-
-
-def _log_failure(name: str, error: BaseException) -> None:
-    if isinstance(error, ClosedError) and is_exiting():
-        logger.info("the background task %r ended with the process: %s", name, error)
-    else:
-        logger.error("the background task %r failed", name, exc_info=error)
-
-
-def _check_process(generation: int) -> None:
-    if generation != fork.generation:
-        raise ForkedError("the background task runs in the parent process")
-
-
-def _state(running: bool, error: BaseException | None) -> str:
-    if running:
-        return "running"
-    return "ended" if error is None else f"failed: {error!r}"

@@ -8,21 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Generic, NamedTuple, TypeVar, overload
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from coord._core.model import (
     Alarm,
     ClusterMember,
     DeleteResult,
-    Joined,
     KeyspaceHash,
-    KeyValue,
     LeaseGrant,
     LeaseInfo,
     PutResult,
     RangeResult,
     ServerStatus,
-    TxnResult,
 )
 from coord._core.ops import Join
 from coord._core.validation import check_int
@@ -31,7 +28,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
 from coord._wire.statuses import LEASE_NOT_FOUND
 from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
-from coord.ops import Delete, Get, Op, Put, Txn
+from coord.ops import Delete, Get, Put, Txn
 
 T = TypeVar("T")
 
@@ -76,38 +73,20 @@ class Call(NamedTuple, Generic[T]):
 
 def fetch(op: Get, namespace: bytes = b"") -> Call[RangeResult]:
     """Read a range."""
-    return Call(
-        methods.KV_RANGE,
-        convert.range_request(op, namespace),
-        partial(convert.range_result, namespace=namespace),
-        linearizable=not op.serializable,
-    )
-
-
-def fetch_one(op: Get, namespace: bytes = b"") -> Call[KeyValue | None]:
-    """Read one key."""
-
-    def read(response: Any) -> KeyValue | None:
-        return convert.key_value(response.kvs[0], namespace) if response.kvs else None
-
-    return Call(methods.KV_RANGE, convert.range_request(op, namespace), read, linearizable=not op.serializable)
+    read = partial(convert.range_result, namespace=namespace)
+    return Call(methods.KV_RANGE, convert.request(op, namespace), read, linearizable=not op.serializable)
 
 
 def put(op: Put, namespace: bytes = b"") -> Call[PutResult]:
     """Write one key."""
     read = partial(convert.put_result, namespace=namespace)
-    return Call(methods.KV_PUT, convert.put_request(op, namespace), read, write=True, linearizable=True)
+    return Call(methods.KV_PUT, convert.request(op, namespace), read, write=True, linearizable=True)
 
 
 def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
     """Delete a range."""
-    return Call(
-        methods.KV_DELETE_RANGE,
-        convert.delete_request(op, namespace),
-        partial(convert.delete_result, namespace=namespace),
-        write=True,
-        linearizable=True,
-    )
+    read = partial(convert.delete_result, namespace=namespace)
+    return Call(methods.KV_DELETE_RANGE, convert.request(op, namespace), read, write=True, linearizable=True)
 
 
 def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
@@ -115,16 +94,8 @@ def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
     if len(keys) == 1:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
         return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True)
-    request = convert.txn_request(Txn(then=tuple(map(Delete, keys))), namespace)
+    request = convert.request(Txn(then=tuple(map(Delete, keys))), namespace)
     return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True)
-
-
-@overload
-def txn(op: Txn, namespace: bytes = b"") -> Call[TxnResult]: ...
-
-
-@overload
-def txn(op: Join, namespace: bytes = b"") -> Call[Joined]: ...
 
 
 def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
@@ -132,21 +103,10 @@ def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
     if isinstance(op, Join):
         return Call(methods.KV_TXN, convert.join_request(op, namespace), convert.joined, write=True, linearizable=True)
     writes = op.writes
-    return Call(
-        methods.KV_TXN,
-        convert.txn_request(op, namespace),
-        partial(convert.txn_result, namespace=namespace),
-        write=writes,
-        linearizable=writes or any(_linearizable(o) for o in op.then + op.otherwise),
-    )
-
-
-def _linearizable(op: Op) -> bool:
-    """Return whether this operation makes etcd consult the leader for a read-only transaction.
-
-    If all reads are serializable, or there are none, the member responds from its local state.
-    """
-    return not isinstance(op, Get) or not op.serializable
+    # If all reads are serializable, or there are none, the member responds from its local state.
+    linearizable = writes or any(not (isinstance(each, Get) and each.serializable) for each in op.then + op.otherwise)
+    read = partial(convert.txn_result, namespace=namespace)
+    return Call(methods.KV_TXN, convert.request(op, namespace), read, write=writes, linearizable=linearizable)
 
 
 def compact(revision: int, *, physical: bool) -> Call[None]:

@@ -229,7 +229,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
-        return await self._caller.run(calls.fetch_one(request, self._namespace), timeout)
+        return (await self.read(request, timeout=timeout)).first
 
     async def range(
         self,
@@ -552,4 +552,5 @@ class AsyncClientTxn(TxnBuilder):
             OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)
+        call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
+        return await self._caller.run(call, timeout)

@@ -10,6 +10,7 @@ import asyncio
 import copy
 import math
 import weakref
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -52,18 +53,18 @@ class _NetworkBackend(BackendBase):
         timeout: float | None = CALL_SECONDS,
         revive: Revive = lambda _seconds: None,
     ) -> None:
-        settings = connection.core.settings
         self.timeout = timeout
         self._connection: Any = connection
         self._history = connection.history
         self._namespace = namespace
         self._closing = OneShotEvent()
         self._stop = OneShotEvent()  # see `BlockingBackend.scoped`
-        self._watches: Any = self._new_hub(connection, namespace)
-        self._hub = self._watches
-        self._keeper = self._keeper_thread = KeeperThread(settings, self._history, namespace=namespace, revive=revive)
-        weakref.finalize(self, self._keeper_thread.stop).atexit = False
-        weakref.finalize(self, self._watches.abandon).atexit = False
+        self._hub: Any = self._new_hub(connection, namespace)
+        self._keeper: KeeperThread = KeeperThread(
+            connection.core.settings, self._history, namespace=namespace, revive=revive
+        )
+        weakref.finalize(self, self._keeper.stop).atexit = False
+        weakref.finalize(self, self._hub.abandon).atexit = False
 
     @property
     def healthy(self) -> bool:
@@ -85,8 +86,7 @@ class _NetworkBackend(BackendBase):
         return await self._send(calls.fetch(request, self._namespace), deadline)
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
-        call: Any = calls.txn(request, self._namespace)
-        return await self._send(call, deadline)
+        return await self._send(calls.txn(request, self._namespace), deadline)
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         """See `Backend.grant`."""
@@ -97,7 +97,7 @@ class _NetworkBackend(BackendBase):
         return await self._send(calls.time_to_live(lease, keys=False), deadline)
 
     def _start_keeper(self) -> None:
-        self._keeper_thread.start()
+        self._keeper.start()
 
     async def _wait(
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
@@ -131,18 +131,17 @@ class _NetworkBackend(BackendBase):
         if session is not None:
             session.check()
 
-    async def _send(self, call: Call[T], deadline: float | None) -> T:
-        raise NotImplementedError
+    @abstractmethod
+    async def _send(self, call: Call[T], deadline: float | None) -> T: ...
 
-    async def _sleep(self, mailbox: Any, seconds: float | None) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def _sleep(self, mailbox: Any, seconds: float | None) -> None: ...
 
 
 class BlockingBackend(_NetworkBackend):
     """The backend of a blocking client. Thread-safe."""
 
     _connection: Connection
-    _watches: BlockingHub
     _new_mailbox = Mailbox
     _new_hub = BlockingHub
     _parent: BlockingBackend | None = None  # keeps the leases alive while a scoped copy is in use
@@ -150,10 +149,10 @@ class BlockingBackend(_NetworkBackend):
     def close(self) -> None:
         """Fail all waits with `ClosedError`, revoke the leases and stop the threads. The connection stays open."""
         self._closing.fire()
-        self._watches.abandon()
-        self._keeper_thread.stop()
-        self._keeper_thread.join(CLOSE_SECONDS + 1.0)
-        self._watches.close()
+        self._hub.abandon()
+        self._keeper.stop()
+        self._keeper.join(CLOSE_SECONDS + 1.0)
+        self._hub.close()
 
     def end_waits(self) -> None:
         """Fail all waits with `ClosedError`, but keep renewing the leases."""
@@ -205,23 +204,23 @@ class AsyncBackend(_NetworkBackend):
     """The backend of an asyncio client. It is bound to the event loop that first uses it."""
 
     _connection: AsyncConnection
-    _watches: AsyncHub
     _new_mailbox = AsyncMailbox
     _new_hub = AsyncHub
 
     async def close(self) -> None:
         """Like `BlockingBackend.close`. Cancellation is deferred until it has finished."""
         self._closing.fire()
-        self._watches.abandon()
+        self._hub.abandon()
         await shielded(self._close())
 
     async def _close(self) -> None:
-        ended, running = AsyncMailbox(), self._keeper_thread.running
-        self._keeper_thread.stop(ended.post)
-        if running:
+        ended = AsyncMailbox()
+        self._keeper.ended.listen(ended.post)
+        self._keeper.stop()
+        if self._keeper.running:
             await ended.wait(CLOSE_SECONDS + 1.0)
-        self._keeper_thread.join(0.1)  # it has exited, or is about to
-        await self._watches.close()
+        self._keeper.join(0.1)  # it has exited, or is about to
+        await self._hub.close()
 
     async def _send(self, call: Call[T], deadline: float | None) -> T:
         self._check(None)

@@ -184,7 +184,3 @@ def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
             _call(ended, told)
 
     return emit_end
-
-
-def emit_nothing(_event: type[Released] | type[Lost], _how: str) -> None:
-    """Stand in for the result of `emit_acquired` when there are no listeners."""

@@ -11,9 +11,10 @@ call.
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -26,7 +27,7 @@ T = TypeVar("T")
 MAX_SLEEP: Final = LONGEST_WAIT
 """Maximum seconds a thread or task sleeps before checking the clock again."""
 
-Post = Callable[[], None]
+Post = Callable[[], object]
 Listen = Callable[[Post], Callable[[], None]]
 """Registers a callback with an event source and returns a function that removes it."""
 
@@ -34,6 +35,14 @@ Listen = Callable[[Post], Callable[[], None]]
 def next_sleep(seconds: float | None) -> float:
     """Return how long to sleep before rechecking the clock, with `seconds` left (None for no limit)."""
     return MAX_SLEEP if seconds is None else min(MAX_SLEEP, max(0.0, seconds))
+
+
+def _sleeps(seconds: float | None) -> Iterator[float]:
+    """Divide a wait into sleeps. The last one is 0, so a process that was suspended gets a final attempt."""
+    until = clock.now() + (math.inf if seconds is None else seconds)
+    while (left := until - clock.now()) > 0:
+        yield min(MAX_SLEEP, left)
+    yield 0.0
 
 
 class Mailbox:
@@ -55,18 +64,15 @@ class Mailbox:
 
     def wait(self, seconds: float | None = None) -> bool:
         """Wait up to `seconds` for a post, and return whether one arrived."""
-        until = None if seconds is None else clock.now() + seconds
-        while True:
-            left = None if until is None else until - clock.now()
+        for sleep in _sleeps(seconds):
             try:
-                self._queue.get(timeout=next_sleep(left))
+                self._queue.get(timeout=sleep)
             except queue.Empty:
-                if left is not None and left <= 0:
-                    return False
                 continue
             while not self._queue.empty():
                 self._queue.get_nowait()
             return True
+        return False
 
 
 class AsyncMailbox:
@@ -100,20 +106,18 @@ class AsyncMailbox:
 
     async def wait(self, seconds: float | None = None) -> bool:
         """Wait up to `seconds` for a post, and return whether one arrived."""
-        until = None if seconds is None else clock.now() + seconds
-        while not self._posted:
-            left = None if until is None else until - clock.now()
-            if left is not None and left <= 0:
-                return False
-            timer = self._loop.call_later(next_sleep(left), self._event.set)
+        for sleep in _sleeps(seconds):
+            if self._posted or not sleep:
+                break
+            timer = self._loop.call_later(sleep, self._event.set)
             try:
                 await self._event.wait()
             finally:
                 timer.cancel()
             self._event.clear()
-        self._posted = False
+        posted, self._posted = self._posted, False
         self._event.clear()
-        return True
+        return posted
 
 
 class Listeners(dict[object, Post]):
@@ -188,13 +192,10 @@ def async_mutex() -> asyncio.Lock:
 
 def acquire_lock(lock: Any, seconds: float | None = None) -> bool:
     """Acquire a lock. Return False if it was not available within `seconds`."""
-    until = None if seconds is None else clock.now() + seconds
-    while True:
-        left = None if until is None else until - clock.now()
-        if lock.acquire(timeout=next_sleep(left)):
+    for sleep in _sleeps(seconds):  # noqa: SIM110  # any() would widen the gap in which an interrupt leaks the lock
+        if lock.acquire(timeout=sleep):
             return True
-        if left is not None and left <= 0:
-            return False
+    return False
 
 
 async def async_acquire_lock(lock: asyncio.Lock, seconds: float | None = None) -> bool:
@@ -240,11 +241,8 @@ async def shielded(cleanup: Coroutine[Any, Any, T]) -> T:
 
 def join(thread: threading.Thread, timeout: float | None = None) -> bool:
     """Wait for a thread to exit. Return False if it is still running after `timeout` seconds."""
-    until = None if timeout is None else clock.now() + timeout
-    while True:
-        left = None if until is None else until - clock.now()
-        thread.join(next_sleep(left))
+    for sleep in _sleeps(timeout):
+        thread.join(sleep)
         if not thread.is_alive():
             return True
-        if left is not None and left <= 0:
-            return False
+    return False

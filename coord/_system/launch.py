@@ -17,6 +17,7 @@ killed all processes, so that the lock of a `coord lock` that has died is releas
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import ctypes
 import math
@@ -69,7 +70,7 @@ def replace_process(command: list[str]) -> int:
         return 127 if isinstance(failure, FileNotFoundError) else 126
 
 
-class Supervisor:
+class Supervisor(abc.ABC):
     """Runs a command. Forwards signals to all its descendants, and ends those that are left after a signal."""
 
     def __init__(self) -> None:
@@ -79,15 +80,15 @@ class Supervisor:
         self._terminated: set[int] = set()  # have got SIGTERM; a second one could interrupt their clean-up
         self._received: dict[int, float] = {}  # when the whole process group got a signal
 
+    @abc.abstractmethod
     def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
         """Wait for a signal; returns its number and whether the parent sent it."""
-        raise NotImplementedError
 
+    @abc.abstractmethod
     def _descendants(self) -> list[int]:
         """Return all descendants, parents first: a shell that outlives its child would start the next command."""
-        raise NotImplementedError
 
-    def _after_kill(self) -> None:
+    def _after_kill(self) -> None:  # noqa: B027  # optional
         """Called when the parent has died or has asked to kill all processes, and that was done."""
 
     def run(self) -> int:

@@ -40,32 +40,12 @@ _OPERAND = {
 }
 
 
-def range_request(op: Get, namespace: bytes = b"") -> rpc_pb2.RangeRequest:
-    """Create the request for a read."""
-    request = rpc_pb2.RangeRequest()
-    _fill_range(request, op, namespace)
-    return request
-
-
-def put_request(op: Put, namespace: bytes = b"") -> rpc_pb2.PutRequest:
-    """Create the request for a write."""
-    request = rpc_pb2.PutRequest()
-    _fill_put(request, op, namespace)
-    return request
-
-
-def delete_request(op: Delete, namespace: bytes = b"") -> rpc_pb2.DeleteRangeRequest:
-    """Create the request for a deletion."""
-    request = rpc_pb2.DeleteRangeRequest()
-    _fill_delete(request, op, namespace)
-    return request
-
-
-def txn_request(op: Txn, namespace: bytes = b"") -> rpc_pb2.TxnRequest:
-    """Create the request for a transaction."""
-    request = rpc_pb2.TxnRequest()
-    _fill_txn(request, op, namespace)
-    return request
+def request(op: Op, namespace: bytes = b"") -> Any:
+    """Create the request for an operation."""
+    kind, _, fill = _FILL[type(op)]
+    message = kind()
+    fill(message, op, namespace)
+    return message
 
 
 def join_request(op: Join, namespace: bytes = b"") -> rpc_pb2.TxnRequest:
@@ -149,25 +129,22 @@ def _fill_compare(request: rpc_pb2.Compare, op: Compare, namespace: bytes) -> No
 
 
 def _fill_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
+    request.SetInParent()  # otherwise an empty nested transaction would be omitted
     for compare in op.compares:
         _fill_compare(request.compare.add(), compare, namespace)
     for ops, branch in ((op.then, request.success), (op.otherwise, request.failure)):
         for each in ops:
-            field, fill = _FILL[type(each)]
+            _, field, fill = _FILL[type(each)]
             fill(getattr(branch.add(), field), each, namespace)
 
 
-def _fill_nested_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
-    request.SetInParent()  # otherwise an empty transaction would be omitted
-    _fill_txn(request, op, namespace)
-
-
-_FILL: dict[type[Op], tuple[str, Callable[[Any, Any, bytes], None]]] = {
-    Put: ("request_put", _fill_put),
-    Get: ("request_range", _fill_range),
-    Delete: ("request_delete_range", _fill_delete),
-    Txn: ("request_txn", _fill_nested_txn),
+_FILL: dict[type[Op], tuple[Callable[[], Any], str, Callable[[Any, Any, bytes], None]]] = {
+    Put: (rpc_pb2.PutRequest, "request_put", _fill_put),
+    Get: (rpc_pb2.RangeRequest, "request_range", _fill_range),
+    Delete: (rpc_pb2.DeleteRangeRequest, "request_delete_range", _fill_delete),
+    Txn: (rpc_pb2.TxnRequest, "request_txn", _fill_txn),
 }
+"""For each operation: its message, its field in a transaction, and the function that fills the message."""
 
 
 def header(message: rpc_pb2.ResponseHeader) -> Header:

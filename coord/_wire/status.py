@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coord import errors
 from coord._wire import statuses
-from coord._wire.statuses import Refused, Status
+from coord._wire.statuses import Status
 from coord.errors import RequestError
 
 
@@ -171,8 +171,3 @@ def error(status: Status, *, write: bool, sent: bool = True, **facts: Any) -> Re
     if meaning.kind is errors.Compacted:
         facts.setdefault("compact_revision", 0)
     return meaning.kind(f"{text}{where}", **facts)
-
-
-def from_refused(refused: Refused, *, write: bool, **facts: Any) -> RequestError:
-    """Convert a server exception to a client error, for tests that connect the two without a network."""
-    return error(refused.status, write=write, **facts)

@@ -98,7 +98,6 @@ PERMISSION_NOT_GRANTED = Status(FAILED_PRECONDITION, "etcdserver: permission is 
 AUTH_NOT_ENABLED = Status(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
 NOT_LEADER = Status(FAILED_PRECONDITION, "etcdserver: not leader")
 NOT_SUPPORTED_FOR_LEARNER = Status(FAILED_PRECONDITION, "etcdserver: rpc not supported for learner")
-CLUSTER_ID_MISMATCH = Status(FAILED_PRECONDITION, "etcdserver: cluster ID mismatch")
 
 PERMISSION_DENIED_STATUS = Status(PERMISSION_DENIED, "etcdserver: permission denied")
 INVALID_AUTH_TOKEN = Status(UNAUTHENTICATED, "etcdserver: invalid auth token")
@@ -114,7 +113,6 @@ TIMED_OUT_APPLIED_INDEX = Status(
 )
 UNHEALTHY = Status(UNAVAILABLE, "etcdserver: unhealthy cluster")
 CORRUPT = Status(DATA_LOSS, "etcdserver: corrupt cluster")
-WATCH_CANCELED = Status(CANCELLED, "etcdserver: watch canceled")
 
 # Sent in the field `cancel_reason` of a WatchResponse, not as a gRPC status.
 WATCH_EMPTY_RANGE = "mvcc: watcher range is empty"

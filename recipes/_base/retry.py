@@ -36,7 +36,7 @@ T = TypeVar("T")
 ATTEMPT_SECONDS: Final = 5.0
 """The timeout of one attempt. It bounds how late an unanswered request can still be applied."""
 
-PROBE_SECONDS: Final = 0.5
+PROBE_SECONDS: Final = 1.0
 """The timeout of the extra read that explains why a wait has timed out."""
 
 RETRY_PAUSE_SECONDS: Final = 0.1
@@ -152,14 +152,15 @@ async def timeout_error(backend: Backend, late: CallTimeout, expired: WaitTimeou
     root: CoordError = late
     while isinstance(root.__cause__, CoordError):
         root = root.__cause__
-    if wait and isinstance(root, CallTimeout) and not (root.endpoint or root.unanswered):
-        return expired
     if wait and not isinstance(root, Unavailable):
-        # A short timeout can expire in the middle of a request to a healthy server.
-        with suppress(*TRANSIENT):
+        # A short timeout can expire in the middle of a request to a healthy server, and a watch takes 15 seconds to
+        # notice that packets are being dropped. Only another request shows which is the case.
+        try:
             with suppress(RequestRefused):
                 await backend.range(Get(b"coord/", count_only=True), deadline=backend.now() + PROBE_SECONDS)
             return expired
+        except TRANSIENT as error:
+            root = error
     return CallTimeout(f"{expired}: {root}")
 
 

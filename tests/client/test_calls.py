@@ -25,7 +25,6 @@ WRITES = {
 
 REPEATABLE = {
     "fetch": calls.fetch(ops.get("k")),
-    "fetch one": calls.fetch_one(ops.get("k")),
     "reading txn": calls.txn(ops.Txn((ops.exists("k"),), (ops.get("k"),), (ops.get("l"),))),
     "compact": calls.compact(5, physical=False),
     "grant": calls.grant(10, 0),
@@ -57,7 +56,6 @@ def test_calls_that_may_be_repeated(call: calls.Call[Any]) -> None:
         (calls.delete(ops.delete("k")), True),
         (calls.fetch(ops.get("k")), True),
         (calls.fetch(ops.get("k", serializable=True)), False),
-        (calls.fetch_one(ops.get("k", serializable=True)), False),
         (calls.txn(ops.Txn(then=(ops.put("k"),))), True),
         (calls.txn(ops.Txn(then=(ops.get("k"),))), True),
         (calls.txn(ops.Txn(then=(ops.get("k", serializable=True),))), False),

@@ -10,7 +10,6 @@ import pytest
 
 from coord import connect
 from coord._client._blocking.watch import Watch
-from coord._client.backend import BackendBase
 from coord._client.watch import AsyncWatch
 from coord._client.watch_stream.inbox import Inbox
 from coord._core import clock
@@ -19,6 +18,7 @@ from coord._core.waiting import Listen
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError, WaitTimeout
 from coord.ops import Get
+from tests.support.direct_backend import DirectBackend, Place
 
 STATE = RangeResult(Header(revision=50), (KeyValue(b"a", b"1"), KeyValue(b"b", b"2")))
 GONE = Compacted("compacted", code=11, text="compacted", compact_revision=40)
@@ -57,11 +57,12 @@ class FakeHub:
         return Unavailable("nobody home")
 
 
-class FakeBackend(BackendBase):
+class FakeBackend(DirectBackend):
     """A backend in which nothing happens during a wait."""
 
     def __init__(self) -> None:
-        self._hub = self.hub = FakeHub()
+        super().__init__(Place(), 1)
+        self._hub = self.fake = FakeHub()
         self.reads = 0
 
     async def _wait(
@@ -83,21 +84,21 @@ def test_batches_are_delivered_in_order_and_acknowledged() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
     for revision in (3, 4):
-        backend.hub.inboxes[0].push(1, batch(revision))
+        backend.fake.inboxes[0].push(1, batch(revision))
     assert [watch.next().revision, watch.next().revision] == [3, 4]
     assert watch.revision == 4
-    assert backend.hub.taken == [1, 1]
+    assert backend.fake.taken == [1, 1]
     assert watch.lag == 1.5
 
 
 def test_entering_waits_for_the_confirmation() -> None:
     backend = FakeBackend()
     assert watch_over(backend).revision == 2
-    backend.hub.on_add = lambda _token, _inbox: None
+    backend.fake.on_add = lambda _token, _inbox: None
     with pytest.raises(CallTimeout) as caught:
         watch_over(backend)
     assert isinstance(caught.value.__cause__, Unavailable)
-    assert backend.hub.dropped == [1, 2], "a watch that could not be opened is closed"
+    assert backend.fake.dropped == [1, 2], "a watch that could not be opened is closed"
 
 
 def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
@@ -105,7 +106,7 @@ def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
     backend = FakeBackend()
     spec = WatchSpec(b"a", b"c", 10, puts=False)
     watch = Watch(backend, spec, on_compacted="resync", timeout=None, opening=5.0).open()
-    backend.hub.inboxes[0].fail(GONE)
+    backend.fake.inboxes[0].fail(GONE)
     with pytest.raises(CallTimeout):
         next(watch.events())
     assert watch.revision == STATE.header.revision
@@ -113,14 +114,14 @@ def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
 
 def test_a_compaction_at_the_start_does_not_fail_the_block() -> None:
     backend = FakeBackend()
-    backend.hub.on_add = lambda _token, inbox: inbox.fail(GONE)
+    backend.fake.on_add = lambda _token, inbox: inbox.fail(GONE)
     assert watch_over(backend, from_revision=10).next().resync
 
 
 def test_a_failed_resync_is_repeated_by_the_next_call() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
-    backend.hub.inboxes[0].fail(GONE)
+    backend.fake.inboxes[0].fail(GONE)
 
     async def unreachable(request: Get, *, deadline: float | None) -> RangeResult:
         raise CallTimeout("no answer")
@@ -135,7 +136,7 @@ def test_a_failed_resync_is_repeated_by_the_next_call() -> None:
 def test_polling_with_timeout_zero_gets_past_a_compaction() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
-    backend.hub.inboxes[0].fail(GONE)
+    backend.fake.inboxes[0].fail(GONE)
 
     async def bounded(request: Get, *, deadline: float | None) -> RangeResult:
         assert deadline is not None
@@ -150,11 +151,11 @@ def test_polling_with_timeout_zero_gets_past_a_compaction() -> None:
 def test_raise_ends_the_watch_with_the_compaction() -> None:
     backend = FakeBackend()
     watch = watch_over(backend, on_compacted="raise")
-    backend.hub.inboxes[0].fail(GONE)
+    backend.fake.inboxes[0].fail(GONE)
     for _ in range(2):
         with pytest.raises(Compacted):
             watch.next()
-    backend.hub.on_add = lambda _token, inbox: inbox.fail(GONE)
+    backend.fake.on_add = lambda _token, inbox: inbox.fail(GONE)
     with pytest.raises(Compacted):
         watch_over(backend, on_compacted="raise")
 
@@ -162,14 +163,14 @@ def test_raise_ends_the_watch_with_the_compaction() -> None:
 def test_iteration_ends_when_the_watch_is_closed_and_raises_when_the_client_is() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
-    backend.hub.inboxes[0].push(1, batch(3))
+    backend.fake.inboxes[0].push(1, batch(3))
     watch.close()
     watch.close()
     assert [each.revision for each in watch] == [3]
     with pytest.raises(ClosedError):
         watch.next()
     other = watch_over(backend)
-    backend.hub.inboxes[1].fail(ClosedError("the client was closed"))
+    backend.fake.inboxes[1].fail(ClosedError("the client was closed"))
     with pytest.raises(ClosedError):
         list(other)
 
@@ -178,9 +179,9 @@ def test_single_events_and_a_resync_as_puts() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
     events = watch.events()
-    backend.hub.inboxes[0].push(1, batch(3))
+    backend.fake.inboxes[0].push(1, batch(3))
     assert next(events).item.mod_revision == 3
-    backend.hub.inboxes[0].fail(GONE)
+    backend.fake.inboxes[0].fail(GONE)
     assert [next(events).item for _ in range(2)] == list(STATE.items)
 
 
@@ -188,7 +189,7 @@ def test_a_garbage_collected_watch_ends() -> None:
     backend = FakeBackend()
     watch = watch_over(backend)
     del watch
-    assert backend.hub.dropped == [1]
+    assert backend.fake.dropped == [1]
 
 
 def test_asyncio() -> None:
@@ -197,15 +198,15 @@ def test_asyncio() -> None:
         watch = AsyncWatch(backend, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
         async with watch:
             assert watch.revision == 2
-            backend.hub.inboxes[0].push(1, batch(3))
-            backend.hub.inboxes[0].push(1, batch(4))
-            backend.hub.inboxes[0].fail(GONE)
+            backend.fake.inboxes[0].push(1, batch(3))
+            backend.fake.inboxes[0].push(1, batch(4))
+            backend.fake.inboxes[0].fail(GONE)
             got = [each async for each in _some(watch, 3)]
             assert [each.revision for each in got] == [3, 4, 50]
             with pytest.raises(CallTimeout):
                 await watch.next(timeout=0)
             events = watch.events()
-            backend.hub.inboxes[1].push(2, batch(60))
+            backend.fake.inboxes[1].push(2, batch(60))
             assert (await anext(events)).item.mod_revision == 60
         assert [each async for each in watch] == []
 
@@ -242,7 +243,7 @@ def test_a_watch_does_nothing_until_it_is_opened() -> None:
     watch = Watch(backend, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
     with pytest.raises(UsageError, match="not open"):
         watch.next()
-    assert not backend.hub.specs
+    assert not backend.fake.specs
 
 
 def test_an_idle_watch_times_out_differently_from_an_unreachable_server() -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from coord._client.watch import WatchReader
+from coord._client.backend import Watching
+from coord._client.watch import AsyncWatch
 from coord._core.backend import Backend
 from coord._core.model import WatchBatch
 from coord._core.ops import span
@@ -41,14 +41,9 @@ def spec(key: str = "w/", *, prefix: bool = True, from_revision: int = 0, capaci
     return WatchSpec(start, end, from_revision, capacity=capacity)
 
 
-@asynccontextmanager
-async def watching(bench: Bench, wanted: WatchSpec, policy: str = "resync") -> AsyncIterator[WatchReader]:
-    reader = WatchReader(bench.backend, wanted, policy)  # type: ignore[arg-type]  # one of the two
-    try:
-        await reader.start(bench.backend.now() + PATIENCE)
-        yield reader
-    finally:
-        reader.close()
+def watching(bench: Bench, wanted: WatchSpec) -> AsyncWatch:
+    """This class also works with the blocking backend, whose coroutines never suspend."""
+    return AsyncWatch(bench.backend, wanted, on_compacted="resync", timeout=PATIENCE, opening=None)
 
 
 async def write(backend: Backend, *keys: str, value: bytes = b"v") -> int:
@@ -57,8 +52,8 @@ async def write(backend: Backend, *keys: str, value: bytes = b"v") -> int:
     return done.header.revision
 
 
-async def take(bench: Bench, reader: WatchReader, count: int) -> list[WatchBatch]:
-    return [await reader.next(bench.backend.now() + PATIENCE) for _ in range(count)]
+async def take(reader: AsyncWatch, count: int) -> list[WatchBatch]:
+    return [await reader.next() for _ in range(count)]
 
 
 def shown(batches: list[WatchBatch]) -> list[tuple[int, list[bytes]]]:
@@ -74,10 +69,10 @@ def test_a_restart_loses_nothing_and_repeats_nothing(bench: Bench, watch_server:
                 await bench.away(end)
                 await bench.away(watch_server.start)
                 wanted += [await write(bench.other, f"w/{n}") for n in range(5)]
-            assert [batch.revision for batch in await take(bench, reader, 20)] == wanted
-            assert [batch.revision for batch in await take(bench, single, 4)] == wanted[1::5]
+            assert [batch.revision for batch in await take(reader, 20)] == wanted
+            assert [batch.revision for batch in await take(single, 4)] == wanted[1::5]
             with pytest.raises(WaitTimeout):
-                await reader.next(bench.backend.now() + 0.3)
+                await reader.next(timeout=0.3)
 
     bench.run(scenario())
 
@@ -86,12 +81,12 @@ def test_a_watch_opened_while_the_server_is_down_starts_later(bench: Bench, watc
     async def scenario() -> None:
         begin = await write(bench.other, "w/a") + 1
         await bench.away(watch_server.stop)
-        reader = WatchReader(bench.backend, spec(from_revision=begin), "resync")
+        reader = Watching(bench.backend, [spec(from_revision=begin)])
         with pytest.raises(CallTimeout):
-            await reader.start(bench.backend.now() + 0.3)
+            await reader.confirmed(deadline=bench.backend.now() + 0.3)
         await bench.away(watch_server.start)
         revision = await write(bench.other, "w/b")
-        assert shown(await take(bench, reader, 1)) == [(revision, [b"w/b"])]
+        assert shown([await reader.next(deadline=bench.backend.now() + PATIENCE)]) == [(revision, [b"w/b"])]
         reader.close()
 
     bench.run(scenario())
@@ -101,9 +96,9 @@ def test_a_slow_reader_misses_nothing_and_delays_no_other_watch(bench: Bench) ->
     async def scenario() -> None:
         async with watching(bench, spec(capacity=100_000)) as slow, watching(bench, spec()) as fast:
             wanted = [await write(bench.other, f"w/{n}", value=b"x" * 10_000) for n in range(100)]
-            assert [batch.revision for batch in await take(bench, fast, 100)] == wanted
+            assert [batch.revision for batch in await take(fast, 100)] == wanted
             assert len(slow._opened()._inbox._batches) <= 11
-            assert [batch.revision for batch in await take(bench, slow, 100)] == wanted
+            assert [batch.revision for batch in await take(slow, 100)] == wanted
 
     bench.run(scenario())
 
@@ -120,7 +115,7 @@ def test_a_compaction_can_overtake_a_slow_reader(bench: Bench) -> None:
             while not hub._machine.paused:
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             await bench.compact(last)
-            seen, anew = await take(bench, slow, 2)
+            seen, anew = await take(slow, 2)
             assert (seen.revision, anew.resync) == (first, True)
             assert [item.value for item in anew.items] == [b"new"] * 5
 
@@ -132,25 +127,25 @@ def test_large_revisions_are_delivered_completely(bench: Bench) -> None:
         async with watching(bench, spec()) as reader:
             keys = tuple(f"w/{n}" for n in range(5))
             revisions = [await write(bench.other, *keys, value=b"x" * 1_000_000) for _ in range(2)]
-            batches = await take(bench, reader, 2)
+            batches = await take(reader, 2)
             assert shown(batches) == [(revision, [key.encode() for key in keys]) for revision in revisions]
             assert all(len(event.item.value) == 1_000_000 for batch in batches for event in batch.events)
         async with watching(bench, spec(from_revision=revisions[0])) as reader:
-            assert [batch.revision for batch in await take(bench, reader, 2)] == revisions
+            assert [batch.revision for batch in await take(reader, 2)] == revisions
 
     bench.run(scenario())
 
 
 def test_many_watchers_share_one_stream(bench: Bench) -> None:
     async def scenario() -> None:
-        readers = [WatchReader(bench.backend, spec(f"w/{n}", prefix=False), "resync") for n in range(200)]
+        readers = [watching(bench, spec(f"w/{n}", prefix=False)) for n in range(200)]
         for reader in readers:
-            await reader.start(bench.backend.now() + PATIENCE)
+            await reader.open()
         for n in range(0, 200, 10):
             revision = await write(bench.other, f"w/{n}")
-            assert shown(await take(bench, readers[n], 1)) == [(revision, [b"w/%d" % n])]
+            assert shown(await take(readers[n], 1)) == [(revision, [b"w/%d" % n])]
         for reader in readers:
-            reader.close()
+            await reader.close()
 
     bench.run(scenario())
 
@@ -163,7 +158,7 @@ def test_no_task_is_left(watch_server: ServerProcess, prefix: bytes) -> None:
             async with watching(bench, spec()) as reader:
                 await bench.backend.session(5, deadline=None)
                 await write(bench.other, "w/a")
-                await take(bench, reader, 1)
+                await take(reader, 1)
 
         before = asyncio.all_tasks()
         await bench._run(scenario())

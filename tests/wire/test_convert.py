@@ -20,7 +20,7 @@ HEADER = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, member_id=2, revision=3, r
 
 
 def test_read_with_all_fields() -> None:
-    sent = convert.range_request(
+    sent = convert.request(
         Get(b"a", b"b", 1, 2, Order.DESCEND, Target.VALUE, True, True, True, 3, 4, 5, 6), namespace=b"n/"
     )
     assert sent == rpc_pb2.RangeRequest(
@@ -49,13 +49,11 @@ def test_enums_have_the_numbers_of_the_protobuf_enums() -> None:
 
 def test_put_and_delete() -> None:
     put = ops.Put(b"a", b"v", 5, True, True, True)
-    assert convert.put_request(put, b"n/") == rpc_pb2.PutRequest(
+    assert convert.request(put, b"n/") == rpc_pb2.PutRequest(
         key=b"n/a", value=b"v", lease=5, prev_kv=True, ignore_value=True, ignore_lease=True
     )
     delete = ops.Delete(b"a", EVERYTHING, True)
-    assert convert.delete_request(delete, b"n/") == rpc_pb2.DeleteRangeRequest(
-        key=b"n/a", range_end=b"n0", prev_kv=True
-    )
+    assert convert.request(delete, b"n/") == rpc_pb2.DeleteRangeRequest(key=b"n/a", range_end=b"n0", prev_kv=True)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +69,7 @@ def test_put_and_delete() -> None:
 def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field: str) -> None:
     for operand in (b"x", b"") if attribute is Attribute.VALUE else (7, 0):
         condition = Compare(b"a", attribute, Relation.LESS, operand, b"b")
-        [sent] = convert.txn_request(Txn((condition,)), b"n/").compare
+        [sent] = convert.request(Txn((condition,)), b"n/").compare
         # The operand must be set explicitly even if it is 0.
         assert sent.WhichOneof("target_union") == field
         assert getattr(sent, field) == operand
@@ -130,8 +128,8 @@ def covers(message: rpc_pb2.RangeRequest, key: bytes) -> bool:
 
 @given(namespace=KEYS, key=KEYS.filter(bool), end=KEYS, probe=st.binary(max_size=5))
 def test_ranges_stay_in_their_namespace(namespace: bytes, key: bytes, end: bytes, probe: bytes) -> None:
-    inside = convert.range_request(Get(key, end), namespace)
-    outside = convert.range_request(Get(key, end))
+    inside = convert.request(Get(key, end), namespace)
+    outside = convert.request(Get(key, end))
     assert covers(inside, namespace + probe) == covers(outside, probe)
     if not probe.startswith(namespace):
         assert not covers(inside, probe)
@@ -139,5 +137,5 @@ def test_ranges_stay_in_their_namespace(namespace: bytes, key: bytes, end: bytes
 
 def test_namespace_that_ends_in_0xff() -> None:
     for namespace, key in itertools.product((b"\xff", b"\xff\xff", b"a\xff"), (b"k", b"\xff")):
-        sent = convert.range_request(ops.get(key, from_key=True), namespace)
+        sent = convert.request(ops.get(key, from_key=True), namespace)
         assert sent.range_end == prefix_end(namespace)

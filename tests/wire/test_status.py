@@ -8,7 +8,7 @@ import pytest
 
 from coord import errors
 from coord._wire import status, statuses
-from coord._wire.statuses import Refused, Status
+from coord._wire.statuses import Status
 
 WITHOUT_EFFECT = [
     # The request was not proposed, so a write can be retried.
@@ -160,7 +160,7 @@ def test_every_declared_status_is_translated() -> None:
 
 
 def test_exceptions_of_the_server() -> None:
-    made = status.from_refused(Refused(statuses.COMPACTED), write=False)
+    made = status.error(statuses.COMPACTED, write=False)
     assert isinstance(made, errors.Compacted)
     assert made.compact_revision == 0
 

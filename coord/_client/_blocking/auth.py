@@ -4,12 +4,11 @@
 from __future__ import annotations
 
 from coord._client._blocking.caller import Caller
-from coord._client.auth import _change, _grant
-from coord._client.calls import Call, no_result
+from coord._client.auth import _change, _permissions, _query, _roles, _status
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
-from coord._wire import methods, users
+from coord._wire import auth_pb2, methods
 
 
 class Auth:
@@ -41,7 +40,7 @@ class Auth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(Call(methods.AUTH_STATUS, methods.AUTH_STATUS.request(), users.auth_status), timeout)
+        return self._caller.run(_query(methods.AUTH_STATUS, _status), timeout)
 
     def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
         """Add a user. Without a password, it can only authenticate with a client certificate.
@@ -49,8 +48,8 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        request = users.user_add(name, password)
-        self._caller.run(Call(methods.USER_ADD, request, no_result, write=True), timeout)
+        options = auth_pb2.UserAddOptions(no_password=password is None)
+        self._caller.run(_change(methods.USER_ADD, name=name, password=password, options=options), timeout)
 
     def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -74,7 +73,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
+        return self._caller.run(_query(methods.USER_GET, _roles, name=name), timeout)
 
     def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -82,7 +81,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
+        return self._caller.run(_query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
     def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -122,7 +121,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(Call(methods.ROLE_GET, methods.ROLE_GET.request(role=role), users.permissions), timeout)
+        return self._caller.run(_query(methods.ROLE_GET, _permissions, role=role), timeout)
 
     def roles(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles.
@@ -130,7 +129,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
+        return self._caller.run(_query(methods.ROLE_LIST, _roles), timeout)
 
     def grant(
         self,
@@ -150,7 +149,8 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        self._caller.run(_grant(role, access, start, end), timeout)
+        permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
+        self._caller.run(_change(methods.ROLE_GRANT_PERMISSION, name=role, perm=permission), timeout)
 
     def revoke(
         self,
@@ -168,5 +168,5 @@ class Auth:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        request = users.revoke(role, *span(key, prefix=prefix, from_key=from_key, range_end=range_end))
-        self._caller.run(Call(methods.ROLE_REVOKE_PERMISSION, request, no_result, write=True), timeout)
+        start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
+        self._caller.run(_change(methods.ROLE_REVOKE_PERMISSION, role=role, key=start, range_end=end), timeout)

@@ -22,7 +22,6 @@ from coord._client.network_backend import BlockingBackend
 from coord._client.settings import Password, connection_settings
 from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
-from coord._client.watch_stream.machine import WatchSpec
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
@@ -40,6 +39,7 @@ from coord._core.model import (
 from coord._core.ops import span
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
+from coord._wire.watch import WatchSpec
 from coord.ops import Get, Order, Target
 from coord.recipes._base.eager import finish_calls
 from coord.recipes._blocking._methods import Recipes
@@ -158,7 +158,7 @@ class Client(ClientBase, Recipes):
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
-        return self._caller.run(calls.fetch_one(request, self._namespace), timeout)
+        return (self.read(request, timeout=timeout)).first
 
     def range(
         self,
@@ -479,4 +479,5 @@ class ClientTxn(TxnBuilder):
             OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)
+        call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
+        return self._caller.run(call, timeout)

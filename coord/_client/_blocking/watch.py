@@ -4,16 +4,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Self
 
-from coord._client.backend import BackendBase
-from coord._client.watch import OnCompacted, WatchReader
+from coord._client.backend import BackendBase, Watching
+from coord._client.watch import OnCompacted
 from coord._core import clock
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout, timeout_seconds
+from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
+from coord._core.keys import EVERYTHING
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
+from coord._core.validation import check_int
 from coord._wire.watch import WatchSpec
-from coord.errors import ClosedError
+from coord.errors import CallTimeout, ClosedError, Compacted, UsageError, WaitTimeout
+from coord.ops import Get
+from coord.recipes._base.retry import timeout_error
 
 
 class Watch:
@@ -33,10 +38,21 @@ class Watch:
         timeout: Timeout,
         opening: float | None,
     ) -> None:
+        if on_compacted not in ("resync", "raise"):
+            raise UsageError(f"on_compacted must be 'resync' or 'raise', got {on_compacted!r}")
+        if spec.range_end and spec.range_end != EVERYTHING and spec.range_end <= spec.key:
+            raise UsageError("range_end must be greater than key")
+        if not spec.puts and not spec.deletes:
+            raise UsageError("at least one of puts and deletes must be True")
+        check_int(spec.from_revision, "from_revision", minimum=0, maximum=2**63 - 1)
+        self._backend = backend
+        self._spec = spec
+        self._resyncs = on_compacted == "resync"
         self._timeout = timeout_seconds(timeout, None)
         self._opening = opening if self._timeout is None else self._timeout
-        self._spec = spec
-        self._reader = WatchReader(backend, spec, on_compacted)
+        self._watching: Watching | None = None
+        self._revision = max(0, spec.from_revision - 1)
+        self._closed = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._spec.key!r} revision={self.revision}{' closed' * self.closed}>"
@@ -44,17 +60,17 @@ class Watch:
     @property
     def revision(self) -> int:
         """The revision up to which all changes have been delivered."""
-        return self._reader.revision
+        return self._revision
 
     @property
     def lag(self) -> float:
         """Seconds since the last message from the server. More than about 15 means that it is unreachable."""
-        return self._reader.lag
+        return self._opened()._hub.lag()
 
     @property
     def closed(self) -> bool:
         """Whether the watch has been closed."""
-        return self._reader.closed
+        return self._closed
 
     def open(self) -> Self:
         """Start the watch and wait for the server to confirm it. If that fails, the watch is closed.
@@ -64,21 +80,27 @@ class Watch:
             CallTimeout, RequestRefused, ClosedError.
         """
         try:
-            run_blocking(self._reader.start(None if self._opening is None else clock.now() + self._opening))
-        except BaseException:
-            self._reader.close()
-            raise
+            if self._watching is None or self._closed:
+                self._watch(self._spec)
+            deadline = None if self._opening is None else clock.now() + self._opening
+            self._revision = max(self._revision, run_blocking(self._opened().confirmed(deadline=deadline)))
+        except BaseException as error:
+            if not (self._resyncs and isinstance(error, Compacted)):  # otherwise `next` gets it again, and resyncs
+                self.close()
+                raise
         return self
 
     def close(self) -> None:
         """Stop the watch and wake its reader. Idempotent, and never blocks."""
-        self._reader.close()
+        self._closed = True
+        if self._watching is not None:
+            self._watching.close()
 
     def __enter__(self) -> Self:
         return self.open()
 
     def __exit__(self, *_: object) -> None:
-        self._reader.close()
+        self.close()
 
     __contains__ = None  # `in` would fall back to iteration and consume events
 
@@ -109,7 +131,20 @@ class Watch:
             ClosedError: If the watch or the client is closed.
         """
         seconds = timeout_seconds(timeout, self._timeout)
-        return run_blocking(self._reader.next(None if seconds is None else clock.now() + seconds))
+        deadline = None if seconds is None else clock.now() + seconds
+        try:
+            batch = run_blocking(self._opened().next(deadline=deadline))
+        except CallTimeout as late:
+            if late.__cause__ is not None:  # the stream is down
+                raise
+            expired = WaitTimeout("timed out waiting for an event")
+            raise (run_blocking(timeout_error(self._backend, late, expired)) if seconds else expired) from None
+        except Compacted:
+            if not self._resyncs:
+                raise
+            batch = self._resync(deadline)
+        self._revision = batch.revision
+        return batch
 
     def events(self) -> Iterator[WatchEvent]:
         """Iterate over individual events instead of batches.
@@ -122,3 +157,27 @@ class Watch:
                 yield event
             for item in batch.items if self._spec.puts else ():
                 yield WatchEvent(EventKind.PUT, item)
+
+    def _opened(self) -> Watching:
+        if self._watching is not None:
+            return self._watching
+        if self._closed:
+            raise ClosedError("the watch was closed")
+        raise UsageError("the watch is not open; use it in a with block, or call open()")
+
+    def _watch(self, spec: WatchSpec) -> None:
+        self._watching = Watching(self._backend, [spec])
+        if self._closed:  # perhaps by another thread in the meantime
+            self._watching.close()
+            raise ClosedError("the watch was closed")
+
+    def _resync(self, deadline: float | None) -> WatchBatch:
+        """Read the whole range and watch from there. If the read fails, the old watch raises `Compacted` again."""
+        if deadline is not None and deadline <= clock.now():
+            # Allow time for one request, or polling with timeout=0 would never succeed.
+            deadline = clock.now() + NO_WAIT
+        found = run_blocking(self._backend.range(Get(self._spec.key, self._spec.range_end), deadline=deadline))
+        stale = self._opened()
+        self._watch(replace(self._spec, from_revision=found.header.revision + 1, newest=found.newest))
+        stale.close()
+        return WatchBatch(found.header.revision, resync=True, items=found.items)

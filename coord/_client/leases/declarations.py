@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import enum
 import logging
+import math
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 from coord._client.leases.renewal import LeaseSession
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord._core.error_groups import TRANSIENT
-from coord._core.model import KeyValue, LeaseState, TxnResult
+from coord._core.model import LeaseState, TxnResult
 from coord._core.waiting import Listeners
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
@@ -38,8 +38,6 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 logger = logging.getLogger("coord.keeper")
 
 REQUEST_SECONDS = 5.0  # timeout for each put or deletion
-
-_FOREVER: Final = float("inf")
 
 
 class Stage(enum.Enum):
@@ -90,10 +88,10 @@ class Declaration:
         self._version = 1  # incremented on each update
         self._stored = 0  # the version that is known to be in the store under the lease of `session`
         self._pace = pace
-        self._last_put = -_FOREVER  # when it was sent
-        self._next_request = -_FOREVER
-        self._in_flight: Request | None = None  # at most one, since reordering could leave the older value
-        self._late_until = -_FOREVER  # until then, an unanswered put may still reach the server
+        self._last_put = -math.inf  # when it was sent
+        self._next_request = -math.inf
+        self._in_flight = False  # at most one request is, since reordering could leave the older value
+        self._late_until = -math.inf  # until then, an unanswered put may still reach the server
         self._revision = 0  # upper bound on the revisions of our acknowledged puts
         self._farewell: bytes | None = None  # the final value, written before the deletion
         self._farewell_due = False
@@ -117,11 +115,6 @@ class Declaration:
         if self._stored != self._version or session is None or session.state is LeaseState.LOST:
             return None
         return session.lease
-
-    @property
-    def may_be_overwritten(self) -> bool:
-        """Whether an earlier put, whose response was lost, may have replaced the latest value or may still do so."""
-        return self._late_until > -_FOREVER
 
     def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` on the keeper's thread whenever `lease`, `error` or `stage` may have changed.
@@ -168,7 +161,7 @@ class Declaration:
             self._farewell_due = farewell is not None
             self.stage = Stage.WITHDRAWN
             self.error = ClosedError("the declaration was withdrawn")
-            self._next_request = -_FOREVER
+            self._next_request = -math.inf
             # Any earlier, and an interrupt would keep the keeper from noticing that the owner was collected. Any later,
             # and a signal handler's exception could be swallowed by the weakref callback.
             self._owner = None
@@ -201,39 +194,39 @@ class Declaration:
         """Store the key under this live session from now on."""
         self.session = session
         self._stored = 0
-        self._next_request = -_FOREVER
+        self._next_request = -math.inf
 
     def replace_with(self, successor: Declaration) -> None:
         """Hand a redeclared key over: finish without deleting it once no request is in flight."""
         self._successor = successor
         successor._predecessor = self
-        if self._in_flight is None:
+        if not self._in_flight:
             self._hand_over(successor)
 
     def _hand_over(self, successor: Declaration) -> None:
         successor._predecessor = None
         successor._late_until = self._late_until
-        self.end(ClosedError("the declaration was withdrawn"))
+        self.end()
 
-    def end(self, error: CoordError) -> None:
+    def end(self, error: CoordError | None = None) -> None:
         """Finish because the key was deleted, belongs to another declaration, or will expire with its lease."""
         self.stage = Stage.ENDED
-        self.error = error
+        self.error = error or ClosedError("the declaration was withdrawn")
         self._notify()
 
     def wake_at(self) -> float:
         """When `poll` next has work to do, or infinity."""
-        if self._in_flight is not None or self._predecessor is not None:
-            return _FOREVER
+        if self._in_flight or self._predecessor is not None:
+            return math.inf
         if self.stage is Stage.WITHDRAWN:
             return self._next_request
         # If it needs a session, the keeper calls `use_session` first. Until then polling would be a busy loop.
         if self.stage is Stage.ENDED or self.error is not None or self.needs_session:
-            return _FOREVER
+            return math.inf
         if self._stored != self._version:
             return self._next_request
         # The value is stored, but a late put may overwrite it. Write it again once no late put can arrive.
-        return max(self._late_until, self._next_request) if self._late_until > -_FOREVER else _FOREVER
+        return max(self._late_until, self._next_request) if self._late_until > -math.inf else math.inf
 
     def poll(self, now: float, requests: list[Request]) -> None:
         """Issue the put or deletion that is due."""
@@ -241,55 +234,59 @@ class Declaration:
             return
         session = self.session
         if session is None:
-            self.end(ClosedError("the declaration was withdrawn"))
+            self.end()
             return
-        deadline = now + REQUEST_SECONDS
+        # Another process may have written the same key under its own lease. This client may also have redeclared the
+        # key under the same lease before an abandoned deletion arrives, in which case the key has a later revision.
+        ours = (
+            Compare(self.key, Attribute.LEASE, Relation.EQUAL, session.lease),
+            Compare(self.key, Attribute.MOD, Relation.LESS, self._revision + 1),
+        )
+        handle: Callable[..., None]
         if self.stage is Stage.KEPT:
             self._last_put = now
             txn = Txn(then=(Put(self.key, self._value, session.lease),))
-            self._in_flight = _PutRequest(self, now, deadline, txn, self._version)
+            handle = partial(self._put_done, self._version, session)
         elif self._farewell_due and self._farewell is not None:
-            ours = _is_ours(self.key, session.lease, self._revision)
-            last_put = Put(self.key, self._farewell, session.lease)
-            txn = Txn(compares=ours, then=(last_put,), otherwise=(Get(self.key),))
-            self._in_flight = _FarewellRequest(self, now, deadline, txn)
+            txn = Txn(ours, then=(Put(self.key, self._farewell, session.lease),), otherwise=(Get(self.key),))
+            handle = self._farewell_done
         else:
-            self._in_flight = Commit(self, now, deadline, _deletion(self.key, session.lease, self._revision))
-        requests.append(self._in_flight)
+            txn = Txn(ours, then=(Delete(self.key),), otherwise=(Get(self.key),))
+            handle = self._deletion_done
+        self._in_flight = True
+        requests.append(Commit(partial(self._done, handle), now, now + REQUEST_SECONDS, txn))
 
-    def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Handle the result of a put or deletion."""
-        self._in_flight = None
+    def _done(
+        self, handle: Callable[..., None], request: Commit, result: object, error: CoordError | None, now: float
+    ) -> None:
+        self._in_flight = False
         self.last_error = error
-        if isinstance(request, _PutRequest):
-            if isinstance(error, (OutcomeUnknown, CallTimeout)):
-                # It may still arrive after later requests.
-                self._late_until = max(self._late_until, request.deadline + SERVER_REQUEST_TIMEOUT)
-            if isinstance(result, TxnResult):
-                self._revision = max(self._revision, result.header.revision)
+        if self.stage is not Stage.ENDED:
+            handle(request, result, error, now)
         if self._successor is not None:
             self._hand_over(self._successor)
-        elif isinstance(request, _FarewellRequest):
-            self._farewell_done(result, error, now)
-        elif isinstance(request, _PutRequest):
-            self._put_done(request, error, now)
-        elif self.stage is Stage.WITHDRAWN:
-            self._deletion_done(request, result, error, now)
 
-    def _put_done(self, request: _PutRequest, error: CoordError | None, now: float) -> None:
-        if self.stage is not Stage.KEPT or self.session is None or request.lease != self.session.lease:
+    def _put_done(
+        self, version: int, session: LeaseSession, request: Commit, result: object, error: CoordError | None, now: float
+    ) -> None:
+        if isinstance(error, (OutcomeUnknown, CallTimeout)):
+            # It may still arrive after later requests.
+            self._late_until = max(self._late_until, request.deadline + SERVER_REQUEST_TIMEOUT)
+        if isinstance(result, TxnResult):
+            self._revision = max(self._revision, result.header.revision)
+        if self.stage is not Stage.KEPT or session is not self.session:
             return
         if error is None:
             if self._missing_logged:
                 self._missing_logged = False
                 logger.warning("the key %r has been restored", self.key)
             self._backoff.reset()
-            self._stored = max(self._stored, request.version)
+            self._stored = max(self._stored, version)
             self._next_request = self._last_put + self._pace
             if request.sent >= self._late_until:
-                self._late_until = -_FOREVER
+                self._late_until = -math.inf
         elif isinstance(error, LeaseNotFound):
-            self.session.expired(now)
+            session.expired(now)
         elif _is_permanent(error):
             self.error = error
         else:
@@ -311,7 +308,7 @@ class Declaration:
             logger.warning("the key %r is missing from the store: %s", self.key, error)
         self._notify()
 
-    def _farewell_done(self, result: object, error: CoordError | None, now: float) -> None:
+    def _farewell_done(self, _request: Commit, result: object, error: CoordError | None, now: float) -> None:
         """Delete the key only after the final value has been stored or has become impossible to store.
 
         Otherwise a member that left cleanly would appear to have crashed. A late final put is harmless: its transaction
@@ -320,36 +317,30 @@ class Declaration:
         if error is not None and not _is_permanent(error) and not isinstance(error, LeaseNotFound):
             self._next_request = now + self._backoff.next()
             return
-        found = None
         if isinstance(result, TxnResult) and result.succeeded:
             self._revision = max(self._revision, result.header.revision)
-        elif isinstance(result, TxnResult):
-            found = self._found_ours(result)
-        if found is not None:
-            self._revision = max(self._revision, found.mod_revision)
-            if found.value != self._farewell:
-                return  # This is our own put whose response was lost, so the final value must be written again.
         self._farewell_due = False
+        self._adopt_late_put(result)
 
     def _deletion_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         if error is not None and not _is_permanent(error):
             self._next_request = now + self._backoff.next()
             return
-        found = self._found_ours(result) if isinstance(result, TxnResult) and not result.succeeded else None
-        if found is not None:
-            # This is our own put whose response was lost. If it overwrote the final value, write that again.
-            self._revision = max(self._revision, found.mod_revision)
-            self._farewell_due = self._farewell is not None and found.value != self._farewell
-            self._next_request = -_FOREVER
+        if self._adopt_late_put(result):
+            self._next_request = -math.inf
         elif error is None and request.sent < self._late_until:
             self._next_request = self._late_until
         else:
-            self.end(ClosedError("the declaration was withdrawn"))
+            self.end()
 
-    def _found_ours(self, result: TxnResult) -> KeyValue | None:
-        """Return the unexpected key that a transaction found, if it is attached to our lease."""
-        found = result.range(0).first
-        return found if found is not None and self.session is not None and found.lease == self.session.lease else None
+    def _adopt_late_put(self, result: object) -> bool:
+        """Return whether a failed transaction found our own put whose response was lost, and take it into account."""
+        found = result.range(0).first if isinstance(result, TxnResult) and not result.succeeded else None
+        if found is None or self.session is None or found.lease != self.session.lease:
+            return False
+        self._revision = max(self._revision, found.mod_revision)
+        self._farewell_due = self._farewell not in (None, found.value)  # the put overwrote the final value
+        return True
 
     def _notify(self) -> None:
         self._context.callbacks.extend(self._listeners.values())
@@ -358,44 +349,6 @@ class Declaration:
 def _wake(context: KeeperContext, _reference: object) -> None:
     # The garbage collector may call this in the middle of any method, so leave the work to the keeper's thread.
     context.wake()
-
-
-class _PutRequest(Commit):
-    """A put of the value numbered `version`."""
-
-    __slots__ = ("version",)
-
-    def __init__(self, declaration: Declaration, sent: float, deadline: float, txn: Txn, version: int) -> None:
-        super().__init__(declaration, sent, deadline, txn)
-        self.version = version
-
-    @property
-    def lease(self) -> int:
-        """The lease to which the key is attached."""
-        put = self.txn.then[0]
-        assert isinstance(put, Put)
-        return put.lease
-
-
-class _FarewellRequest(Commit):
-    __slots__ = ()
-
-
-def _deletion(key: bytes, lease: int, revision: int) -> Txn:
-    """Delete the key if it is ours; otherwise return what is stored there."""
-    return Txn(compares=_is_ours(key, lease, revision), then=(Delete(key),), otherwise=(Get(key),))
-
-
-def _is_ours(key: bytes, lease: int, revision: int) -> tuple[Compare, Compare]:
-    """Require that the key is attached to `lease` and was last modified at or before `revision`.
-
-    Another process may have written the same key under its own lease. This client may also have redeclared the key
-    under the same lease before an abandoned deletion arrives, in which case the key has a later revision.
-    """
-    return (
-        Compare(key, Attribute.LEASE, Relation.EQUAL, lease),
-        Compare(key, Attribute.MOD, Relation.LESS, revision + 1),
-    )
 
 
 def _is_permanent(error: CoordError) -> bool:

@@ -12,7 +12,6 @@ import secrets
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Final
 
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.ledger import Ledger, Ticket
@@ -25,7 +24,6 @@ from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageE
 
 logger = logging.getLogger("coord.keeper")
 
-_FOREVER: Final = float("inf")
 
 Outcome = LeaseSession | CoordError
 """The result of a request for a session."""
@@ -57,6 +55,7 @@ class Keeper:
 
     Attributes:
         ledger: The client's tickets.
+        declarations: The active declarations, oldest first.
         bound: Whether requested sessions are bound to this process; see `LeaseSession.bound`.
     """
 
@@ -73,14 +72,14 @@ class Keeper:
         self._context = KeeperContext(lock, clock, wake, on_lease_lost=on_lease_lost)
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
-        self._declarations: list[Declaration] = []  # all active declarations
+        self.declarations: list[Declaration] = []
         self.ledger = Ledger(self._context)
         self.bound = True
-        self._close_deadline = _FOREVER  # shutdown deadline; infinity while open
-        self._farewell_deadline = _FOREVER  # shutdown waits until then for the final values of declared keys
+        self._close_deadline = math.inf  # shutdown deadline; infinity while open
+        self._farewell_deadline = math.inf  # shutdown waits until then for the final values of declared keys
 
     def __repr__(self) -> str:
-        return f"<Keeper sessions={len(self._sessions)} tickets={len(self.ledger)} kept={len(self._declarations)}>"
+        return f"<Keeper sessions={len(self._sessions)} tickets={len(self.ledger)} kept={len(self.declarations)}>"
 
     # --- sessions, in any thread
 
@@ -124,11 +123,8 @@ class Keeper:
 
     def _find_or_create_session(self, requested_ttl: int, bound: bool) -> LeaseSession:
         for session in self._sessions:
-            if session.requested_ttl != requested_ttl or session.bound is not bound:
-                continue
-            if session.phase is Phase.REQUESTED:
-                return session
-            if session.phase is Phase.LIVE and session.state is not LeaseState.LOST:
+            matches = session.requested_ttl == requested_ttl and session.bound is bound
+            if matches and (session.phase is Phase.REQUESTED or session.state is not LeaseState.LOST):
                 return session
         session = LeaseSession(self._context, self._lease_ids(), requested_ttl, self._context.clock(), bound)
         self._sessions.append(session)
@@ -180,9 +176,9 @@ class Keeper:
         """
         self._context.lock = lock
         self._context.wake = lambda: None
-        for declaration in self._declarations:
+        for declaration in self.declarations:
             declaration.end(ForkedError("the parent process keeps this key; declare it again in the child"))
-        self._declarations.clear()
+        self.declarations.clear()
         now = self._context.clock()
         for session in self._sessions:
             session.lose_after_fork(now)
@@ -209,23 +205,17 @@ class Keeper:
         """
         with self._context.lock:
             self._check_open()
-            for other in self._declarations:
+            for other in self.declarations:
                 if other.key == key and other.stage is Stage.KEPT:
                     raise UsageError(f"this client already maintains {key!r}")
-            withdrawn = [other for other in self._declarations if other.key == key and other.stage is Stage.WITHDRAWN]
+            withdrawn = [other for other in self.declarations if other.key == key and other.stage is Stage.WITHDRAWN]
             declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
             # Do this first, so that one of them still deletes the key if a signal handler raises.
-            self._declarations.append(declaration)
+            self.declarations.append(declaration)
             for other in withdrawn:
                 other.replace_with(declaration)
             self._context.wake()
             return declaration
-
-    @property
-    def declarations(self) -> list[Declaration]:
-        """Return a copy of the active declarations, oldest first."""
-        with self._context.lock:
-            return list(self._declarations)
 
     # --- for the driver, in its thread
 
@@ -237,7 +227,7 @@ class Keeper:
             self._end_unneeded_while_closing(now)
             for session in self._sessions:
                 session.poll(now, requests)
-            if self._close_deadline == _FOREVER:
+            if self._close_deadline == math.inf:
                 self.ledger.poll(now, requests)
             self._remove_ended_sessions()
         self._run_callbacks()
@@ -246,7 +236,7 @@ class Keeper:
     def on_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a request returned by `poll`."""
         with self._context.lock:
-            request.requester.done(request, result, error, now)
+            request.done(request, result, error, now)
             self._end_unneeded_while_closing(now)
             self._remove_ended_sessions()
         self._run_callbacks()
@@ -255,23 +245,23 @@ class Keeper:
         """When to poll next, or None if there is nothing to do until `wake` is called."""
         with self._context.lock:
             if self._context.callbacks:
-                return -_FOREVER
-            earliest = min((each.wake_at for each in self._sessions), default=_FOREVER)
+                return -math.inf
+            earliest = min((each.wake_at for each in self._sessions), default=math.inf)
             earliest = min(earliest, self._close_deadline)
-            if self._declarations:
+            if self.declarations:
                 earliest = min(earliest, self._farewell_deadline)
-            if self._close_deadline == _FOREVER:
+            if self._close_deadline == math.inf:
                 earliest = min(earliest, self.ledger.wake_at)
-            for declaration in self._declarations:
-                earliest = min(earliest, -_FOREVER if self._lacks_session(declaration) else declaration.wake_at())
+            for declaration in self.declarations:
+                earliest = min(earliest, -math.inf if self._lacks_session(declaration) else declaration.wake_at())
             self._context.next_poll = earliest
-        return earliest if earliest < _FOREVER else None
+        return earliest if earliest < math.inf else None
 
     @property
     def next_loss(self) -> float:
         """The earliest time a session becomes LOST unless it is renewed, or infinity."""
         with self._context.lock:
-            return min((each.proven_until for each in self._sessions if each.phase is Phase.LIVE), default=_FOREVER)
+            return min((each.proven_until for each in self._sessions if each.phase is Phase.LIVE), default=math.inf)
 
     def close(self, deadline: float) -> None:
         """Begin shutdown. Keep polling until `closed` is true, which happens no later than `deadline`.
@@ -281,7 +271,7 @@ class Keeper:
         to have crashed.
         """
         with self._context.lock:
-            if self._close_deadline < _FOREVER:
+            if self._close_deadline < math.inf:
                 return
             self._close_deadline = deadline
             now = self._context.clock()
@@ -294,25 +284,25 @@ class Keeper:
     def closed(self) -> bool:
         """Whether shutdown has completed or timed out."""
         with self._context.lock:
-            if self._close_deadline == _FOREVER:
+            if self._close_deadline == math.inf:
                 return False
             return not self._sessions or self._context.clock() >= self._close_deadline
 
     # --- under the lock
 
     def _check_open(self) -> None:
-        if self._close_deadline < _FOREVER:
+        if self._close_deadline < math.inf:
             raise ClosedError("the client was closed")
 
     def _end_unneeded_while_closing(self, now: float) -> None:
         """During shutdown, abandon all sessions except those still needed to write a final value."""
-        if self._close_deadline == _FOREVER:
+        if self._close_deadline == math.inf:
             return
-        for declaration in self._declarations:
+        for declaration in self.declarations:
             if now >= self._farewell_deadline or not declaration.farewell_pending:
                 declaration.end(ClosedError("the client was closed"))
-        self._declarations = [each for each in self._declarations if each.stage is not Stage.ENDED]
-        needed = [each.session for each in self._declarations]
+        self.declarations = [each for each in self.declarations if each.stage is not Stage.ENDED]
+        needed = [each.session for each in self.declarations]
         for session in self._sessions:
             if session not in needed:
                 session.lose("closed", now)
@@ -322,7 +312,7 @@ class Keeper:
         return declaration.needs_session and not any(declaration in each.waiters for each in self._sessions)
 
     def _poll_declarations(self, now: float, requests: list[Request]) -> None:
-        for declaration in self._declarations:
+        for declaration in self.declarations:
             if declaration.abandoned:
                 declaration.withdraw()
             if declaration.needs_session:
@@ -334,18 +324,16 @@ class Keeper:
                     if session.last_error is not None and session.last_error is not declaration.last_error:
                         declaration.request_failed(session.last_error)
             declaration.poll(now, requests)
-        self._declarations = [each for each in self._declarations if each.stage is not Stage.ENDED]
+        self.declarations = [each for each in self.declarations if each.stage is not Stage.ENDED]
 
     def _remove_ended_sessions(self) -> None:
         """Remove GONE sessions, and request replacements for callers still waiting on a lost one."""
         ended = [each for each in self._sessions if each.phase in (Phase.LOST, Phase.GONE)]
-        if not ended:
-            return
         self._sessions = [each for each in self._sessions if each.phase is not Phase.GONE]
         for session in ended:
             if session.phase is Phase.GONE:
                 self.ledger.remove_session(session)
-            if session.waiters and self._close_deadline == _FOREVER:
+            if session.waiters and self._close_deadline == math.inf:
                 successor = self._find_or_create_session(session.requested_ttl, session.bound)
                 successor.take_over(session, self._context.clock())
                 self._context.wake()

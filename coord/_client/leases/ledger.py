@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import enum
+import math
 import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord.errors import CoordError
 from coord.ops import Delete, Txn
-
-_FOREVER: Final = float("inf")
-
 
 DELETE_SECONDS = 2.0  # timeout for each deletion by the keeper
 BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
@@ -83,8 +80,7 @@ class Ledger:
                 key = b"%s%x" % (prefix, self._serial)
             ticket = self._tickets[key] = Ticket(self, session, key, prefix if again else None)
             if holder is not None:
-                ticket.owner = TicketOwner.GUARD
-                ticket.holder = weakref.ref(holder, partial(self._on_collected, key))
+                self.hold(ticket, holder)
             return ticket
 
     def begin_claim(self, ticket: Ticket, give_up: float) -> None:
@@ -97,7 +93,7 @@ class Ledger:
 
     def end_claim(self, ticket: Ticket) -> None:
         """Record that the last claim was answered or definitely not applied, so it is no longer in flight."""
-        ticket.pending_until = -_FOREVER
+        ticket.pending_until = -math.inf
 
     def hold(self, ticket: Ticket, guard: object) -> None:
         """Transfer the ticket to `guard`, which is weakly referenced. Collecting `guard` releases the ticket."""
@@ -149,7 +145,7 @@ class Ledger:
             late_until = max(ticket.late_until, ticket.pending_until)
             if sent >= late_until:
                 self._remove(ticket)
-            if late_until > -_FOREVER:
+            if late_until > -math.inf:
                 self._repeat_deletion(ticket, sent, late_until)
             elif ticket.reuse_prefix is not None and not ticket.several_deletions:
                 self._allow_reuse(ticket.reuse_prefix, ticket.key)
@@ -204,10 +200,8 @@ class Ledger:
     def wake_at(self) -> float:
         """When `poll` next has work to do, or infinity."""
         if self._collected:
-            return -_FOREVER
-        if not self._deleting and not self._limited:
-            return _FOREVER
-        due = min((ticket.delete_at for ticket in self._deleting.values()), default=_FOREVER)
+            return -math.inf
+        due = min((ticket.delete_at for ticket in self._deleting.values()), default=math.inf)
         return min([due, *(ticket.expires_at for ticket in self._limited.values())])
 
     def poll(self, now: float, requests: list[Request]) -> None:
@@ -227,11 +221,10 @@ class Ledger:
             for ticket in batch:
                 ticket.delete_at = deadline + 1.0
                 ticket.several_deletions = True
-            requests.append(Commit(self, now, deadline, Txn(then=tuple(Delete(each.key) for each in batch))))
+            requests.append(Commit(self.done, now, deadline, Txn(then=tuple(Delete(each.key) for each in batch))))
 
-    def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
+    def done(self, request: Commit, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a deletion."""
-        assert isinstance(request, Commit)  # for the type checker: the ledger makes no other requests
         pause = 0.0 if error is None else self._backoff.next()
         if error is None:
             self._backoff.reset()
@@ -279,12 +272,12 @@ class Ticket:
     owner: TicketOwner = TicketOwner.CALL
     holder: weakref.ref[object] | None = None
     claimed: bool = False
-    pending_until: float = -_FOREVER
-    late_until: float = -_FOREVER
+    pending_until: float = -math.inf
+    late_until: float = -math.inf
     several_deletions: bool = False
     confirm_pause: float = CONFIRM_FIRST
-    delete_at: float = _FOREVER
-    expires_at: float = _FOREVER
+    delete_at: float = math.inf
+    expires_at: float = math.inf
     on_expiry: Callable[[], None] | None = None
 
     def __repr__(self) -> str:

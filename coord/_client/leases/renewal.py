@@ -11,6 +11,7 @@ drift apart by less than the safety margin.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -26,8 +27,6 @@ MARGIN_LIMIT = 2.0  # seconds
 UNSURE_FRACTION = 2 / 3  # of the TTL; by then, renewal has been failing for a sixth of the TTL
 ATTEMPT_LIMIT = 5.0  # seconds per attempt, so a hung endpoint is abandoned quickly even with a long TTL
 REPORT_SLACK = 1.0  # seconds past a request's deadline by which the driver must report its result
-
-_FOREVER = float("inf")
 
 
 class Phase(enum.Enum):
@@ -46,6 +45,7 @@ class LeaseSession:
         lease: The lease ID.
         phase: Its phase, for the keeper and the ledger.
         proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
+        ttl: The granted TTL in seconds.
         requested_ttl: The requested TTL in seconds.
         bound: Whether the local server may revoke the lease as soon as this process has exited.
         waiters: Callers waiting for the grant, each with a callback that receives the session or the error. The
@@ -61,11 +61,11 @@ class LeaseSession:
         self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
         self.phase = Phase.REQUESTED
-        self._ttl = float(requested_ttl)
+        self.ttl = float(requested_ttl)
         self._cause = ""
         self._next_request = now  # when the in-flight request is considered failed
-        self.proven_until = -_FOREVER
-        self._unsure_from = -_FOREVER
+        self.proven_until = -math.inf
+        self._unsure_from = -math.inf
         self._grant_in_flight = False  # a grant was sent and its outcome is unknown
         self._grant_abandoned = False  # the grant was abandoned, so no key was ever attached to the lease
         self._must_confirm = False  # the grant response was so late that a renewal must confirm the lease
@@ -76,11 +76,6 @@ class LeaseSession:
         return f"<Session {self.lease:x} {self.state.name} left={self.remaining():.1f}s>"
 
     # --- for users of the session, in any thread
-
-    @property
-    def ttl(self) -> float:
-        """Granted TTL in seconds."""
-        return self._ttl
 
     @property
     def state(self) -> LeaseState:
@@ -152,8 +147,8 @@ class LeaseSession:
         if self.phase is Phase.LIVE:
             return min(self._next_request, self.proven_until)
         if self.phase is Phase.REQUESTED and not self.waiters:
-            return _FOREVER
-        return _FOREVER if self.phase is Phase.GONE else self._next_request
+            return math.inf
+        return math.inf if self.phase is Phase.GONE else self._next_request
 
     def poll(self, now: float, requests: list[Request]) -> None:
         """Append the request that is due, if any, to `requests`."""
@@ -167,13 +162,13 @@ class LeaseSession:
         requests.append(request)
 
     def _new_request(self, now: float) -> Request:
-        seconds = min(max(0.25, self._ttl / 8), ATTEMPT_LIMIT)
+        seconds = min(max(0.25, self.ttl / 8), ATTEMPT_LIMIT)
         if self.phase is Phase.LOST:
-            return Revoke(self, now, now + max(1.0, seconds), self.lease)
+            return Revoke(self.done, now, now + max(1.0, seconds), self.lease)
         if self.phase is Phase.REQUESTED and not self._must_confirm:
             self._grant_in_flight = True
-            return Grant(self, now, now + max(1.0, seconds), self.lease, self.requested_ttl, self.bound)
-        return Renew(self, now, now + seconds, self.lease, self.bound)
+            return Grant(self.done, now, now + max(1.0, seconds), self.lease, self.requested_ttl, self.bound)
+        return Renew(self.done, now, now + seconds, self.lease, self.bound)
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a request. Results may arrive late and out of order."""
@@ -223,7 +218,7 @@ class LeaseSession:
             self._must_confirm = True
             self._next_request = now
             return
-        self._ttl = float(ttl)
+        self.ttl = float(ttl)
         self.proven_until = max(self.proven_until, sent + ttl - safety_margin(ttl))
         self._unsure_from = max(self._unsure_from, sent + ttl * UNSURE_FRACTION)
         self._next_request = max(now, sent + ttl / 2)
@@ -290,7 +285,7 @@ class LeaseSession:
         callbacks = self._context.callbacks
         if was_live and cause not in ("closed", "forked"):
             callbacks.append(partial(self._context.on_lease_lost, self.loss()))
-        self.proven_until = self._unsure_from = -_FOREVER
+        self.proven_until = self._unsure_from = -math.inf
         self._next_request = now
         self._backoff.reset()
         callbacks.extend(self._listeners.values())

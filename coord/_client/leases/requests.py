@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any
 
 from coord.errors import CoordError, LeaseLost
 from coord.ops import Txn
 
 SERVER_REQUEST_TIMEOUT = 7.0  # seconds after which etcd drops a proposal: 5 plus two election timeouts
-_FOREVER = float("inf")
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class KeeperContext:
     lock: AbstractContextManager[object]
     clock: Callable[[], float]
     wake: Callable[[], None]
-    next_poll: float = _FOREVER
+    next_poll: float = math.inf
     callbacks: deque[Callable[[], None]] = field(default_factory=deque)
     on_lease_lost: Callable[[LeaseLost], None] = lambda _: None
 
@@ -64,25 +64,17 @@ class Backoff:
         self.pause = 0.0
 
 
-class Requester(Protocol):
-    """The state machine that issued a request and receives its result."""
-
-    def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Handle the result of one of this state machine's requests."""
-        ...
-
-
 @dataclass(slots=True, eq=False)
 class Request:
     """A request for the driver to send; see `coord._client.leases.keeper.Keeper`.
 
     Attributes:
-        requester: Receives the result.
+        done: Called with this request, its result, its error and the current time.
         sent: When the request was handed to the driver, which is no later than when it was actually sent.
         deadline: When to give up.
     """
 
-    requester: Requester
+    done: Callable[[Any, Any, CoordError | None, float], None]
     sent: float
     deadline: float
 

@@ -26,6 +26,7 @@ from coord._client.leases.sender import RequestSender
 from coord._client.settings import Settings
 from coord._core import clock, fork
 from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
+from coord._core.waiting import OneShotEvent
 from coord._system import exits
 from coord._wire.methods import OWNER_METADATA
 from coord.errors import ClosedError, CoordError, HistoryLost
@@ -52,6 +53,7 @@ class KeeperThread:
 
     Attributes:
         keeper: The keeper. Call `start` before giving it work.
+        ended: Fires when the thread is about to exit.
     """
 
     def __init__(self, settings: Settings, history: History, *, namespace: bytes, revive: Revive) -> None:
@@ -60,7 +62,6 @@ class KeeperThread:
         self._settings = settings
         self._history = history
         self._namespace = namespace
-        self._on_end: list[Callable[[], None]] = []
         self._reset()
         _threads.add(self)
         fork.reset_in_child(self)
@@ -69,6 +70,7 @@ class KeeperThread:
         # A queue or condition created before gunicorn applies gevent's patches would block all greenlets.
         self._events: deque[Callable[[], None]] = deque()
         self._waker = Waker()
+        self.ended = OneShotEvent()
         on_lease_lost = self._history.monitor.lease_lost
         self.keeper = Keeper(wake=self._waker.post, lock=threading.RLock(), on_lease_lost=on_lease_lost)
         self._started: list[threading.Thread] = []  # only the first one runs the loop
@@ -93,10 +95,10 @@ class KeeperThread:
         thread.start()
         self._thread = thread
 
-    def stop(self, on_end: Callable[[], None] | None = None) -> None:
-        """Ask the thread to revoke the leases, call `on_end` and exit. Safe to call from a finalizer."""
+    def stop(self) -> None:
+        """Ask the thread to revoke the leases and exit. Safe to call from a finalizer."""
         self._closing = True
-        self._call_in_thread(partial(self._close, on_end))
+        self._call_in_thread(lambda: self.keeper.close(clock.now() + CLOSE_SECONDS))
 
     def join(self, seconds: float) -> bool:
         """Wait for the thread to exit. Returns False on timeout."""
@@ -161,8 +163,7 @@ class KeeperThread:
             stop_listening()
             sender.close()
             _threads.discard(self)
-            for callback in self._on_end:
-                callback()
+            self.ended.fire()
 
     def _on_done(self, request: Request, result: Any, error: CoordError | None) -> None:
         if error is not None:
@@ -198,11 +199,6 @@ class KeeperThread:
             self.keeper.no_server(error)
         finally:
             self._reviving = False
-
-    def _close(self, on_end: Callable[[], None] | None) -> None:
-        if on_end is not None:
-            self._on_end.append(on_end)
-        self.keeper.close(clock.now() + CLOSE_SECONDS)
 
 
 _threads: Final[weakref.WeakSet[KeeperThread]] = weakref.WeakSet()

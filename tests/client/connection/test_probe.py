@@ -1,4 +1,4 @@
-"""The health of an idle client."""
+"""What a client finds out with an extra request."""
 
 import pytest
 
@@ -17,3 +17,11 @@ def test_health_recovers_without_traffic(coord_server, monkeypatch, kind):
                 f.do(f.client.get("key", timeout=0.3))
             assert not f.client.health.ok
         until(lambda: f.client.health.ok, "the client is healthy again")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_dropped_packets_during_a_short_wait_are_not_an_ordinary_timeout(coord_server, kind):
+    with any_client(kind, coord_server.url) as f:
+        watch = f.do(f.client.watch("key").open())
+        with coord_server.partition(), pytest.raises(coord.CallTimeout):
+            f.do(watch.next(timeout=0.05))

@@ -32,9 +32,9 @@ def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.Monke
     reported: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
     backend = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))))
-    backend._keeper_thread._call_in_thread(_bug)
+    backend._keeper._call_in_thread(_bug)
     backend._start_keeper()
-    assert backend._keeper_thread.join(20)
+    assert backend._keeper.join(20)
     assert reported == [ZeroDivisionError]
     with pytest.raises(ClosedError):
         run_blocking(backend.session(10, deadline=backend.now() + 1))
@@ -66,9 +66,9 @@ def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.M
     with pytest.raises(CallTimeout):
         run_blocking(backend.session(10, deadline=backend.now() + 0.5))
     assert refused
-    assert backend._keeper_thread.running
+    assert backend._keeper.running
     backend.close()
-    assert backend._keeper_thread.join(20)
+    assert backend._keeper.join(20)
 
 
 def test_without_worker_threads_requests_are_sent_by_the_keepers_thread(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ from coord.recipes.membership.party import (
     party_prefix,
 )
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
-from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
+from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner, may_be_overwritten
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 PARTY: Final = "p"
@@ -300,7 +300,7 @@ class MembershipScenario(KeptScenario):
         if lease is None:
             return  # lost again since
         self.entered.append(key)
-        if lease in self.world.revoked or declared._declaration.may_be_overwritten:
+        if lease in self.world.revoked or may_be_overwritten(declared._declaration):
             return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
             raise Violation(f"{key!r} is settled and not stored")

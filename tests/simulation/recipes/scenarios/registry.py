@@ -32,7 +32,7 @@ from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.panic_mode import PanicMode
 from coord.recipes.registry.register import AsyncRegistration
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
-from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
+from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner, may_be_overwritten
 from tests.simulation.recipes.simulator.server import ELECTION_SECONDS
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
@@ -294,7 +294,7 @@ class RegistryScenario(KeptScenario):
         if lease is None:
             return  # lost again since
         self.entered.append(key)
-        if lease in self.world.revoked or declaration.may_be_overwritten:
+        if lease in self.world.revoked or may_be_overwritten(declaration):
             return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
             raise Violation(f"{key!r} is settled and not stored")

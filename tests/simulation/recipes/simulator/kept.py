@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from typing import Any
 
-from coord._client.leases.declarations import Stage
+from coord._client.leases.declarations import Declaration, Stage
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Program, SimCancelled, SimClient
 
@@ -60,5 +61,10 @@ def _rests(client: SimClient, leases: set[int]) -> bool:
     """Return whether the client's keeper has no work other than renewing existing leases."""
     declarations = client.keeper.declarations
     return all(
-        each.stage is Stage.KEPT and each.lease in leases and not each.may_be_overwritten for each in declarations
+        each.stage is Stage.KEPT and each.lease in leases and not may_be_overwritten(each) for each in declarations
     )
+
+
+def may_be_overwritten(declaration: Declaration) -> bool:
+    """Whether an earlier put, whose response was lost, may have replaced the latest value or may still do so."""
+    return declaration._late_until > -math.inf

@@ -13,8 +13,7 @@ from coord._client import calls
 from coord._core.keys import prefix_end
 from coord._core.model import EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult, WatchEvent
 from coord._core.ops import Join
-from coord._wire import convert, rpc_pb2
-from coord._wire.status import from_refused
+from coord._wire import convert, rpc_pb2, status
 from coord._wire.statuses import Refused
 from coord.ops import Get, Put, Txn
 from coord.server.member.commands import VERSION
@@ -71,7 +70,7 @@ class SimServer:
         try:
             check_txn(call.request, MAX_TXN_OPS)
         except Refused as refused:
-            raise from_refused(refused, write=call.write) from None
+            raise status.error(refused.status, write=call.write) from None
         return call.read(self._apply(Envelope(version=VERSION, txn=call.request), write=call.write))
 
     def range(self, request: Get) -> RangeResult:
@@ -81,9 +80,9 @@ class SimServer:
             RequestRefused: If the server rejects it.
         """
         try:
-            answer = self.machine.range(convert.range_request(request))
+            answer = self.machine.range(convert.request(request))
         except Refused as refused:
-            raise from_refused(refused, write=False) from None
+            raise status.error(refused.status, write=False) from None
         return convert.range_result(rpc_pb2.RangeResponse.FromString(answer))
 
     def grant(self, lease: int, ttl: int) -> LeaseGrant:
@@ -118,7 +117,7 @@ class SimServer:
         try:
             return self.machine.apply(envelope)
         except Refused as refused:
-            raise from_refused(refused, write=write) from None
+            raise status.error(refused.status, write=write) from None
 
     def watch(self, request: rpc_pb2.WatchCreateRequest, wake: Callable[[], None]) -> WatchStream:
         """Open a watch stream with one watcher, with past events already queued."""
@@ -178,7 +177,7 @@ class SimServer:
     def before(self, prefix: bytes, revision: int) -> Sequence[KeyValue]:
         """All keys with this prefix that were created before `revision`, without their values."""
         request = Get(prefix, prefix_end(prefix), keys_only=True, max_create_revision=revision - 1)
-        answer = self.machine.range(convert.range_request(request))
+        answer = self.machine.range(convert.request(request))
         return convert.range_result(rpc_pb2.RangeResponse.FromString(answer)).items
 
     def keys(self, prefix: bytes) -> list[bytes]:
