@@ -7,7 +7,7 @@ Accepted forms are ``host``, ``host:port``, ``http://host:port``, ``https://host
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -55,11 +55,7 @@ class Target:
 
     endpoints: tuple[Endpoint, ...]
     user: str | None = None
-    password: str | None = None
-
-    def __repr__(self) -> str:
-        listed = ",".join(e.address for e in self.endpoints)
-        return f"<Target {listed}{f' user={self.user!r}' if self.user else ''}>"
+    password: str | None = field(default=None, repr=False)
 
 
 def parse(url: str) -> Target:

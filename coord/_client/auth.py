@@ -5,26 +5,14 @@ Keys in permissions are absolute: the client's namespace is not prepended.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coord._client.caller import AsyncCaller
-from coord._client.calls import Call, no_result
+from coord._client.calls import change, no_result, query
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
 from coord._wire import auth_pb2, convert, methods
-
-T = TypeVar("T")
-
-
-def _change(method: methods.Method, **fields: Any) -> Call[None]:
-    """Build a call that changes users or roles. It is never retried, since that could undo a concurrent change."""
-    return Call(method, method.request(**fields), no_result, write=True)
-
-
-def _query(method: methods.Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
-    return Call(method, method.request(**fields), read)
 
 
 def _roles(response: Any) -> tuple[str, ...]:
@@ -51,7 +39,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.AUTH_ENABLE), timeout)
+        await self._caller.run(change(methods.AUTH_ENABLE, no_result), timeout)
 
     async def disable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Disable authentication, giving every client full access.
@@ -59,7 +47,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.AUTH_DISABLE), timeout)
+        await self._caller.run(change(methods.AUTH_DISABLE, no_result), timeout)
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
         """Return whether authentication is enabled.
@@ -68,7 +56,7 @@ class AsyncAuth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(_query(methods.AUTH_STATUS, _status), timeout)
+        return await self._caller.run(query(methods.AUTH_STATUS, _status), timeout)
 
     async def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
         """Add a user. Without a password, it can only authenticate with a client certificate.
@@ -77,7 +65,9 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
-        await self._caller.run(_change(methods.USER_ADD, name=name, password=password, options=options), timeout)
+        await self._caller.run(
+            change(methods.USER_ADD, no_result, name=name, password=password, options=options), timeout
+        )
 
     async def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -85,7 +75,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
+        await self._caller.run(change(methods.USER_DELETE, no_result, name=name), timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
         """Change a user's password and invalidate their tokens.
@@ -93,7 +83,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
+        await self._caller.run(change(methods.USER_CHANGE_PASSWORD, no_result, name=name, password=password), timeout)
 
     async def user_roles(self, name: str, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the roles of a user.
@@ -101,7 +91,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(_query(methods.USER_GET, _roles, name=name), timeout)
+        return await self._caller.run(query(methods.USER_GET, _roles, name=name), timeout)
 
     async def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -109,7 +99,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(_query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
+        return await self._caller.run(query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
     async def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -117,7 +107,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
+        await self._caller.run(change(methods.USER_GRANT_ROLE, no_result, user=user, role=role), timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Revoke a role from a user.
@@ -125,7 +115,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
+        await self._caller.run(change(methods.USER_REVOKE_ROLE, no_result, name=user, role=role), timeout)
 
     async def add_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Add a role.
@@ -133,7 +123,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.ROLE_ADD, name=role), timeout)
+        await self._caller.run(change(methods.ROLE_ADD, no_result, name=role), timeout)
 
     async def delete_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a role. It is revoked from all users.
@@ -141,7 +131,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(_change(methods.ROLE_DELETE, role=role), timeout)
+        await self._caller.run(change(methods.ROLE_DELETE, no_result, role=role), timeout)
 
     async def permissions(self, role: str, *, timeout: Timeout = DEFAULT) -> tuple[Permission, ...]:
         """Return the permissions of a role.
@@ -149,7 +139,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(_query(methods.ROLE_GET, _permissions, role=role), timeout)
+        return await self._caller.run(query(methods.ROLE_GET, _permissions, role=role), timeout)
 
     async def roles(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles.
@@ -157,7 +147,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(_query(methods.ROLE_LIST, _roles), timeout)
+        return await self._caller.run(query(methods.ROLE_LIST, _roles), timeout)
 
     async def grant(
         self,
@@ -178,7 +168,7 @@ class AsyncAuth:
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
-        await self._caller.run(_change(methods.ROLE_GRANT_PERMISSION, name=role, perm=permission), timeout)
+        await self._caller.run(change(methods.ROLE_GRANT_PERMISSION, no_result, name=role, perm=permission), timeout)
 
     async def revoke(
         self,
@@ -197,4 +187,6 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        await self._caller.run(_change(methods.ROLE_REVOKE_PERMISSION, role=role, key=start, range_end=end), timeout)
+        await self._caller.run(
+            change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end), timeout
+        )

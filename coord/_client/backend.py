@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import math
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -106,16 +105,6 @@ class BackendBase(Backend):
         """
 
     # --- the backend
-
-    @property
-    def healthy(self) -> bool:
-        """See `Backend.healthy`."""
-        return True
-
-    @property
-    def history_lost_at(self) -> float:
-        """See `Backend.history_lost_at`."""
-        return -math.inf
 
     @property
     def keeper(self) -> Keeper:

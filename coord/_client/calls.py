@@ -14,7 +14,6 @@ from coord._core.model import (
     Alarm,
     ClusterMember,
     DeleteResult,
-    KeyspaceHash,
     LeaseGrant,
     LeaseInfo,
     PutResult,
@@ -71,6 +70,20 @@ class Call(NamedTuple, Generic[T]):
             raise error
 
 
+def no_result(response: Any) -> None:
+    """Ignore the response."""
+
+
+def query(method: Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
+    """Describe a call that is safe to retry. `fields` are those of its request."""
+    return Call(method, method.request(**fields), read)
+
+
+def change(method: Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
+    """Describe a call that is never retried if it may have been applied, since that could undo a concurrent change."""
+    return Call(method, method.request(**fields), read, write=True)
+
+
 def fetch(op: Get, namespace: bytes = b"") -> Call[RangeResult]:
     """Read a range."""
     read = partial(convert.range_result, namespace=namespace)
@@ -116,9 +129,7 @@ def compact(revision: int, *, physical: bool) -> Call[None]:
         UsageError: If the revision is not positive.
     """
     check_int(revision, "revision", minimum=1)
-    return Call(
-        methods.KV_COMPACT, pb.CompactionRequest(revision=revision, physical=physical), no_result, done_error=Compacted
-    )
+    return query(methods.KV_COMPACT, no_result, revision=revision, physical=physical)._replace(done_error=Compacted)
 
 
 def grant(ttl: int, lease: int) -> Call[LeaseGrant]:
@@ -157,57 +168,13 @@ def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:
     return Call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=linearizable), convert.members)
 
 
-def add_member(peer_urls: Sequence[str], *, learner: bool) -> Call[ClusterMember]:
-    """Add a member."""
-    return Call(methods.MEMBER_ADD, pb.MemberAddRequest(peerURLs=peer_urls, isLearner=learner), _added, write=True)
-
-
-def remove_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
-    """Remove a member."""
-    return Call(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id), convert.members, write=True)
-
-
-def promote_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
-    """Promote a learner to a voting member."""
-    return Call(methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=member_id), convert.members, write=True)
-
-
 def alarms() -> Call[tuple[Alarm, ...]]:
     """List the active alarms."""
     return Call(methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), convert.alarms)
 
 
-def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
-    """Disarm an alarm. Safe to retry."""
-    request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.member_id, alarm=alarm.kind)
-    return Call(methods.ALARM, request, convert.alarms)
-
-
-def defragment() -> Call[None]:
-    """Defragment one member's database. Never retried, since it blocks that member for a while."""
-    return Call(methods.DEFRAGMENT, pb.DefragmentRequest(), no_result, write=True)
-
-
-def hash_kv(revision: int) -> Call[KeyspaceHash]:
-    """Hash one member's key space at a revision (0 for the current one)."""
-    return Call(methods.HASH_KV, pb.HashKVRequest(revision=revision), convert.keyspace_hash)
-
-
-def move_leader(member_id: int) -> Call[None]:
-    """Transfer leadership to a member. Only the leader accepts this call."""
-    return Call(methods.MOVE_LEADER, pb.MoveLeaderRequest(targetID=member_id), no_result, write=True)
-
-
 def _deleted_together(response: Any) -> int:
     return sum(each.response_delete_range.deleted for each in response.responses)
-
-
-def _added(response: Any) -> ClusterMember:
-    return convert.member(response.member)
-
-
-def no_result(response: Any) -> None:
-    """Ignore the response."""
 
 
 def _renewed(lease: int, response: Any) -> LeaseGrant:

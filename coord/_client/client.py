@@ -118,8 +118,7 @@ class ClientBase:
         """
         health = self._history.monitor.health
         if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
-            revive = None if self._place.local is None else self._place.revive
-            self._probe = start_probe(self._core.settings, self._history, revive)
+            self._probe = start_probe(self._core.settings, self._history, self._place.revive)
         return health
 
 
@@ -151,9 +150,6 @@ class AsyncClient(ClientBase, AsyncRecipes):
         NotConfigured: If no endpoint is given and a local server is not allowed here.
     """
 
-    _created_backend: AsyncBackend | None = None
-    _tasks: AsyncBackgroundTasks | None = None
-
     def __init__(
         self,
         url: str | Sequence[str] | None = None,
@@ -170,13 +166,16 @@ class AsyncClient(ClientBase, AsyncRecipes):
         self._place = server_address.find(url)
         try:
             settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
-            revive = self._place.async_revive if self._place.local is not None else None
-            self._connection = AsyncConnection(settings, self._history, unreachable=revive)
-            self._core = self._connection.core
-            self._caller = AsyncCaller(self._connection, self._place, self._namespace, self._timeout)
         except BaseException:
             self._place.leave()
             raise
+        self._connection = AsyncConnection(settings, self._history, unreachable=self._place.async_revive)
+        self._core = self._connection.core
+        self._caller = AsyncCaller(self._connection, self._place, self._namespace, self._timeout)
+        self._unchecked_backend = AsyncBackend(
+            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
+        )
+        self._tasks = AsyncBackgroundTasks(self._unchecked_backend)
 
     async def __aenter__(self) -> Self:
         return self
@@ -196,13 +195,12 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """
         try:
             try:
-                await async_finish_calls(self._ensure_backend())
+                await async_finish_calls(self._unchecked_backend)
             finally:
-                if self._tasks is not None:
-                    await self._tasks.close()
+                await self._tasks.close()
         finally:
             try:
-                await self._ensure_backend().close()
+                await self._unchecked_backend.close()
             finally:
                 try:
                     await self._connection.close()
@@ -426,18 +424,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """
         if self._place.embedded is not None:
             self._place.check_process()
-        return self._created_backend or self._ensure_backend()
-
-    def _ensure_backend(self) -> AsyncBackend:
-        if self._created_backend is not None:
-            return self._created_backend
-        created = AsyncBackend(
-            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
-        )
-        # Two threads can race here, as can a thread and a signal handler, which must not block on a lock. `setdefault`
-        # is atomic. A second backend would start a second keeper that is never closed.
-        backend: AsyncBackend = vars(self).setdefault("_created_backend", created)
-        return backend
+        return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """Run a coroutine function that takes the backend as a background task, until the client is closed.
@@ -445,9 +432,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        backend = self._backend  # not cached: it raises ForkedError in some forked children
-        tasks = self._tasks or vars(self).setdefault("_tasks", AsyncBackgroundTasks(backend))
-        return tasks.start(function, name=name)
+        self._place.check_process()
+        return self._tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
         """Call `callback` with the new `health` whenever the connection state changes.

@@ -22,7 +22,6 @@ This module runs the server as a subprocess and does not import it.
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
 import socket
@@ -189,7 +188,7 @@ class LocalServer:
         with self._start_lock(deadline):
             if not self._data_locked():
                 return False
-            pid = self._listener()
+            pid = self._listener() or 0
             if pid <= 1:
                 self._check_host()  # the PID in server.json is only valid on the server's host
                 pid = int(self._server_info().get("pid", 0))
@@ -205,29 +204,20 @@ class LocalServer:
             return True
 
     def _connects(self) -> bool:
-        with local_sockets.new_socket() as probe:
-            probe.settimeout(1.0)
-            try:
-                probe.connect(str(self.socket_path))
-            except TimeoutError:
-                # The backlog is full, so a server exists. The caller's timeout catches an unresponsive one.
-                return True
-            except (FileNotFoundError, NotADirectoryError, ConnectionError):
-                return False
-            except OSError as error:
-                if error.errno == errno.EAGAIN:
-                    return True
-                raise LocalServerError(f"cannot reach the local server at {self.socket_path}: {error}") from error
-            return True
+        return self._listener() is not None
 
-    def _listener(self) -> int:
-        """Return the ID of the process that listens on the socket, 0 if unknown."""
+    def _listener(self) -> int | None:
+        """Return the ID of the process that listens on the socket: 0 if it is unknown, None if there is none."""
         with local_sockets.new_socket() as probe:
             probe.settimeout(1.0)
             try:
                 probe.connect(str(self.socket_path))
-            except OSError:
-                return 0
+            except (TimeoutError, BlockingIOError):
+                return 0  # The backlog is full, so a server exists. The caller's timeout catches an unresponsive one.
+            except (FileNotFoundError, NotADirectoryError, ConnectionError):
+                return None
+            except OSError as error:
+                raise LocalServerError(f"cannot reach the local server at {self.socket_path}: {error}") from error
             return peer_pid(probe)
 
     def _prepare(self) -> None:

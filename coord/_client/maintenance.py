@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from operator import attrgetter
 from pathlib import Path
 
 from coord._client import calls
@@ -12,7 +13,7 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import async_in_thread
 from coord._system import files
-from coord._wire import methods
+from coord._wire import convert, methods
 
 
 class _PartialFile:
@@ -61,7 +62,10 @@ class AsyncMaintenance:
         left = self._caller.shared_timeout(timeout)
         found = await self._caller.run(calls.alarms(), left())
         for alarm in found:
-            await self._caller.run(calls.disarm(alarm), left())
+            call = calls.query(
+                methods.ALARM, convert.alarms, action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.kind
+            )
+            await self._caller.run(call, left())
         return found
 
     async def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
@@ -70,7 +74,9 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._caller.run(calls.defragment(), timeout, endpoint=self._caller.endpoint(endpoint))
+        await self._caller.run(
+            calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
+        )
 
     async def hash_kv(
         self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT
@@ -81,7 +87,8 @@ class AsyncMaintenance:
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
+        call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
+        return await self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
 
     async def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer leadership to another member.
@@ -92,7 +99,9 @@ class AsyncMaintenance:
         """
         left = self._caller.shared_timeout(timeout)
         leader = await self._caller.leader(left())
-        await self._caller.run(calls.move_leader(member_id), left(), endpoint=leader)
+        await self._caller.run(
+            calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id), left(), endpoint=leader
+        )
 
     async def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -106,7 +115,8 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(calls.add_member(peer_urls, learner=learner), timeout)
+        call = calls.change(methods.MEMBER_ADD, attrgetter("member"), peerURLs=peer_urls, isLearner=learner)
+        return convert.member(await self._caller.run(call, timeout))
 
     async def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Remove a member and return the remaining ones.
@@ -114,7 +124,7 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(calls.remove_member(member_id), timeout)
+        return await self._caller.run(calls.change(methods.MEMBER_REMOVE, convert.members, ID=member_id), timeout)
 
     async def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Promote a learner to a voting member, and return all members.
@@ -123,7 +133,7 @@ class AsyncMaintenance:
             RequestRefused: If it is not a learner, or has not caught up yet. OutcomeUnknown, CallTimeout, Unavailable,
             ClosedError.
         """
-        return await self._caller.run(calls.promote_member(member_id), timeout)
+        return await self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
     async def snapshot(
         self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None

@@ -19,7 +19,8 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.backend import BackendBase
 from coord._client.calls import Call
 from coord._client.connection.connection import AsyncConnection
-from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread, Revive
+from coord._client.leases.sender import Revive
+from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread
 from coord._client.watch_stream.hub import AsyncHub, BlockingHub
 from coord._core import clock
 from coord._core.backend import Session
@@ -51,7 +52,7 @@ class _NetworkBackend(BackendBase):
         *,
         namespace: bytes = b"",
         timeout: float | None = CALL_SECONDS,
-        revive: Revive = lambda _seconds: None,
+        revive: Revive | None = None,
     ) -> None:
         self.timeout = timeout
         self._connection: Any = connection

@@ -17,6 +17,7 @@ from coord._client.background import AsyncBackgroundTasks, BackgroundTask, Backg
 from coord._client.client import AsyncClient
 from coord._client.connection.connection import AsyncConnection
 from coord._client.network_backend import AsyncBackend, BlockingBackend
+from coord._client.server_address import ServerAddress
 from coord._client.settings import Settings
 from coord._core.backend import Backend
 from coord.errors import ClosedError, ForkedError, WaitTimeout
@@ -234,14 +235,12 @@ def test_closing_an_asyncio_backend_under_a_task_is_not_a_failure() -> None:
 
 
 def test_a_forked_child_cannot_start_tasks_if_the_server_is_in_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backend is looked up for each task, because the lookup can fail."""
-
-    def refuse(_client: Client) -> None:
+    def refuse(_address: ServerAddress) -> None:
         raise ForkedError("the server stayed in the parent process")
 
     with Client("127.0.0.1:1") as client:
         client._background(TaskFunction(forever=False), name="follow").wait(timeout=PATIENCE)
         with monkeypatch.context() as patch:
-            patch.setattr(Client, "_backend", property(refuse))
+            patch.setattr(ServerAddress, "check_process", refuse)
             with pytest.raises(ForkedError):
                 client._background(TaskFunction(), name="follow")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coord import ops
+from coord import connect, ops
 from coord._client import calls
 from coord.errors import CallTimeout, Compacted, LeaseNotFound, OutcomeUnknown, RequestRefused, Unavailable, UsageError
 
@@ -16,11 +16,6 @@ WRITES = {
     "txn": calls.txn(ops.Txn(then=(ops.put("k"),))),
     "nested txn": calls.txn(ops.Txn(then=(ops.Txn(otherwise=(ops.delete("k"),)),))),
     "grant with id": calls.grant(10, 7),
-    "add member": calls.add_member(["http://a:1"], learner=False),
-    "remove member": calls.remove_member(1),
-    "promote member": calls.promote_member(1),
-    "defragment": calls.defragment(),
-    "move leader": calls.move_leader(1),
 }
 
 REPEATABLE = {
@@ -35,13 +30,31 @@ REPEATABLE = {
     "status": calls.status("a:1"),
     "members": calls.members(linearizable=True),
     "alarms": calls.alarms(),
-    "hash": calls.hash_kv(0),
 }
 
 
 @pytest.mark.parametrize("call", WRITES.values(), ids=WRITES)
 def test_calls_that_must_not_be_repeated(call: calls.Call[Any]) -> None:
     assert call.write
+
+
+def test_maintenance_that_must_not_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[calls.Call[Any]] = []
+
+    def run(call: calls.Call[Any], *_: object, **_options: object) -> Any:
+        sent.append(call)
+        return call.read(call.method.response())
+
+    with connect("127.0.0.1:1") as client:
+        monkeypatch.setattr(client._caller, "run", run)
+        monkeypatch.setattr(client._caller, "leader", lambda _timeout: None)
+        client.maintenance.add_member(["http://a:1"])
+        client.maintenance.remove_member(1)
+        client.maintenance.promote_member(1)
+        client.maintenance.defragment("a:1")
+        client.maintenance.move_leader(1)
+        client.maintenance.hash_kv()
+    assert [call.write for call in sent] == [True] * 5 + [False]
 
 
 @pytest.mark.parametrize("call", REPEATABLE.values(), ids=REPEATABLE)

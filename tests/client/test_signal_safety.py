@@ -12,7 +12,6 @@ import pytest
 
 from coord import Client
 from coord._client import background
-from coord._client._blocking import client as clients
 from coord._client._blocking.connection import connection as connections
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
@@ -200,24 +199,11 @@ def test_a_first_call_during_a_childs_first_call() -> None:
 
 def test_a_keeper_that_is_needed_while_it_is_being_started() -> None:
     for interrupt in everywhere(keeper_thread):
-        keeper = KeeperThread(Settings((A,)), History(), namespace=b"", revive=lambda _until: False)
+        keeper = KeeperThread(Settings((A,)), History(), namespace=b"", revive=None)
         interrupt.during(keeper.start, keeper.start)
         keeper.stop()
         assert keeper.join(20)
         assert keeper not in keeper_thread._threads, "join must wait for the thread that runs the loop"
-
-
-def test_a_backend_that_is_needed_while_it_is_being_made() -> None:
-    for interrupt in everywhere(clients):
-        client = Client("127.0.0.1:1")
-        found: list[object] = []
-
-        def need(client: Client = client, found: list[object] = found) -> None:
-            found.append(client._backend)
-
-        interrupt.during(need, need)
-        assert set(found) == {client._backend}
-        client.close()
 
 
 async def forever(backend: Backend) -> None:

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord import ops
-from coord._client import calls
 from coord._core.keys import EVERYTHING, prefix_end
 from coord._core.model import Alarm, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from coord._wire import convert, mvcc_pb2, rpc_pb2
@@ -111,9 +110,6 @@ def test_unknown_kinds_of_alarms() -> None:
     response.alarms.add(memberID=5, alarm=rpc_pb2.NOSPACE)
     response.MergeFromString(bytes([0x12, 4, 0x08, 6, 0x10, 99]))
     assert convert.alarms(response) == (Alarm(5, "NOSPACE"), Alarm(6, "99"))
-    assert calls.disarm(Alarm(5, "NOSPACE")).request == rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=5, alarm=rpc_pb2.NOSPACE
-    )
 
 
 KEYS = st.binary(min_size=0, max_size=3)

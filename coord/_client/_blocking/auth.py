@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 from coord._client._blocking.caller import Caller
-from coord._client.auth import _change, _permissions, _query, _roles, _status
+from coord._client.auth import _permissions, _roles, _status
+from coord._client.calls import change, no_result, query
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
@@ -23,7 +24,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.AUTH_ENABLE), timeout)
+        self._caller.run(change(methods.AUTH_ENABLE, no_result), timeout)
 
     def disable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Disable authentication, giving every client full access.
@@ -31,7 +32,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.AUTH_DISABLE), timeout)
+        self._caller.run(change(methods.AUTH_DISABLE, no_result), timeout)
 
     def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
         """Return whether authentication is enabled.
@@ -40,7 +41,7 @@ class Auth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(_query(methods.AUTH_STATUS, _status), timeout)
+        return self._caller.run(query(methods.AUTH_STATUS, _status), timeout)
 
     def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
         """Add a user. Without a password, it can only authenticate with a client certificate.
@@ -49,7 +50,7 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
-        self._caller.run(_change(methods.USER_ADD, name=name, password=password, options=options), timeout)
+        self._caller.run(change(methods.USER_ADD, no_result, name=name, password=password, options=options), timeout)
 
     def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -57,7 +58,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
+        self._caller.run(change(methods.USER_DELETE, no_result, name=name), timeout)
 
     def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
         """Change a user's password and invalidate their tokens.
@@ -65,7 +66,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
+        self._caller.run(change(methods.USER_CHANGE_PASSWORD, no_result, name=name, password=password), timeout)
 
     def user_roles(self, name: str, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the roles of a user.
@@ -73,7 +74,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(_query(methods.USER_GET, _roles, name=name), timeout)
+        return self._caller.run(query(methods.USER_GET, _roles, name=name), timeout)
 
     def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -81,7 +82,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(_query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
+        return self._caller.run(query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
     def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -89,7 +90,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
+        self._caller.run(change(methods.USER_GRANT_ROLE, no_result, user=user, role=role), timeout)
 
     def revoke_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Revoke a role from a user.
@@ -97,7 +98,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
+        self._caller.run(change(methods.USER_REVOKE_ROLE, no_result, name=user, role=role), timeout)
 
     def add_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Add a role.
@@ -105,7 +106,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.ROLE_ADD, name=role), timeout)
+        self._caller.run(change(methods.ROLE_ADD, no_result, name=role), timeout)
 
     def delete_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a role. It is revoked from all users.
@@ -113,7 +114,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(_change(methods.ROLE_DELETE, role=role), timeout)
+        self._caller.run(change(methods.ROLE_DELETE, no_result, role=role), timeout)
 
     def permissions(self, role: str, *, timeout: Timeout = DEFAULT) -> tuple[Permission, ...]:
         """Return the permissions of a role.
@@ -121,7 +122,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(_query(methods.ROLE_GET, _permissions, role=role), timeout)
+        return self._caller.run(query(methods.ROLE_GET, _permissions, role=role), timeout)
 
     def roles(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles.
@@ -129,7 +130,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(_query(methods.ROLE_LIST, _roles), timeout)
+        return self._caller.run(query(methods.ROLE_LIST, _roles), timeout)
 
     def grant(
         self,
@@ -150,7 +151,7 @@ class Auth:
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
-        self._caller.run(_change(methods.ROLE_GRANT_PERMISSION, name=role, perm=permission), timeout)
+        self._caller.run(change(methods.ROLE_GRANT_PERMISSION, no_result, name=role, perm=permission), timeout)
 
     def revoke(
         self,
@@ -169,4 +170,6 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        self._caller.run(_change(methods.ROLE_REVOKE_PERMISSION, role=role, key=start, range_end=end), timeout)
+        self._caller.run(
+            change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end), timeout
+        )

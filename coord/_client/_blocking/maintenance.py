@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from operator import attrgetter
 
 from coord._client import calls
 from coord._client._blocking.caller import Caller
@@ -12,7 +13,7 @@ from coord._client.maintenance import _PartialFile
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import in_thread
-from coord._wire import methods
+from coord._wire import convert, methods
 
 
 class Maintenance:
@@ -38,7 +39,10 @@ class Maintenance:
         left = self._caller.shared_timeout(timeout)
         found = self._caller.run(calls.alarms(), left())
         for alarm in found:
-            self._caller.run(calls.disarm(alarm), left())
+            call = calls.query(
+                methods.ALARM, convert.alarms, action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.kind
+            )
+            self._caller.run(call, left())
         return found
 
     def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
@@ -47,7 +51,9 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._caller.run(calls.defragment(), timeout, endpoint=self._caller.endpoint(endpoint))
+        self._caller.run(
+            calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
+        )
 
     def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT) -> KeyspaceHash:
         """Return one member's hash of all keys up to `revision`; 0 means the current one.
@@ -56,7 +62,8 @@ class Maintenance:
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
+        call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
+        return self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
 
     def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer leadership to another member.
@@ -67,7 +74,9 @@ class Maintenance:
         """
         left = self._caller.shared_timeout(timeout)
         leader = self._caller.leader(left())
-        self._caller.run(calls.move_leader(member_id), left(), endpoint=leader)
+        self._caller.run(
+            calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id), left(), endpoint=leader
+        )
 
     def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -81,7 +90,8 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(calls.add_member(peer_urls, learner=learner), timeout)
+        call = calls.change(methods.MEMBER_ADD, attrgetter("member"), peerURLs=peer_urls, isLearner=learner)
+        return convert.member(self._caller.run(call, timeout))
 
     def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Remove a member and return the remaining ones.
@@ -89,7 +99,7 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(calls.remove_member(member_id), timeout)
+        return self._caller.run(calls.change(methods.MEMBER_REMOVE, convert.members, ID=member_id), timeout)
 
     def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Promote a learner to a voting member, and return all members.
@@ -98,7 +108,7 @@ class Maintenance:
             RequestRefused: If it is not a learner, or has not caught up yet. OutcomeUnknown, CallTimeout, Unavailable,
             ClosedError.
         """
-        return self._caller.run(calls.promote_member(member_id), timeout)
+        return self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
     def snapshot(self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.

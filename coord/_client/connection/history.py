@@ -67,12 +67,7 @@ class History:
     def on_lost(self, listener: Callable[[HistoryLost], None]) -> Callable[[], None]:
         """Call `listener` on every loss, in the thread that detected it. Returns a function that removes it."""
         self._listeners.append(listener)
-
-        def remove() -> None:
-            if listener in self._listeners:
-                self._listeners.remove(listener)
-
-        return remove
+        return lambda: self._listeners.remove(listener)
 
     def seen(self, sent: Mark, cluster_id: int, revision: int, term: int, linearizable: bool) -> None:
         """Check and record the header of a response.

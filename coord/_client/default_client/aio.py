@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 
-from coord._client.background import AsyncBackgroundTask, TaskFunction
 from coord._client.client import AsyncClient
 from coord._client.default_client import blocking
+from coord._client.default_client.proxy import AsyncDefaultClient
 from coord._client.default_client.settings import (
     DefaultClientChoice,
     chosen_client,
@@ -17,9 +17,7 @@ from coord._client.default_client.settings import (
     merged,
     newest_choice,
 )
-from coord._client.network_backend import AsyncBackend
 from coord._core.shutdown import ExitStage, at_exit
-from coord.recipes._methods import AsyncRecipes
 
 connect = AsyncClient
 """Create a client: ``async with coord.aio.connect() as client``."""
@@ -108,39 +106,15 @@ async def connect_as_default(url: str | None = None, *, namespace: str | None = 
             yield client
 
 
-class AsyncDefaultClient(AsyncRecipes):
-    """The recipes, bound to whichever client is the default at call time."""
-
-    def __repr__(self) -> str:
-        return "<the default client>"
-
-    def _client(self) -> AsyncClient:
-        return default_client()
-
-    @property
-    def _backend(self) -> AsyncBackend:
-        """See `AsyncClient._backend`."""
-        return self._client()._backend
-
-    @property
-    def timeout(self) -> float | None:
-        """See `AsyncClient.timeout`."""
-        return self._client().timeout
-
-    def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """See `AsyncClient._background`."""
-        return self._client()._background(function, name=name)
+default = AsyncDefaultClient(default_client)
 
 
-default = AsyncDefaultClient()
-
-
-class _BoundOnFirstUse(AsyncDefaultClient):
+class _BoundOnFirstUse:
     """Like `coord._client.default_client.blocking._BoundOnFirstUse`, but rebound in each event loop."""
 
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 
-    def _client(self) -> AsyncClient:
+    def __call__(self) -> AsyncClient:
         if client_choices:
             return default_client()
         loop, bound = _running_loop(), self._bound
@@ -151,10 +125,8 @@ class _BoundOnFirstUse(AsyncDefaultClient):
 
 def default_or_later() -> AsyncClient | AsyncDefaultClient:
     """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:
-        return _BoundOnFirstUse()
+    loop = asyncio._get_running_loop()
     # A running loop does not mean that the settings are known: uvicorn imports the application in it.
-    client = loop_clients.get(loop, {}).get(None)
-    return default_client() if client_choices or (client and not client.closed) else _BoundOnFirstUse()
+    client = loop_clients.get(loop, {}).get(None) if loop else None
+    is_known = loop and (client_choices or (client and not client.closed))
+    return default_client() if is_known else AsyncDefaultClient(_BoundOnFirstUse())

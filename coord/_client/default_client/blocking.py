@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from coord._client._blocking.client import Client
-from coord._client.background import BackgroundTask, TaskFunction
+from coord._client._blocking.default_client.proxy import DefaultClient
 from coord._client.default_client import inheritance
 from coord._client.default_client.settings import (
     DefaultClientChoice,
@@ -22,7 +22,6 @@ from coord._client.default_client.settings import (
     settings_of,
     url_of,
 )
-from coord._client.network_backend import BlockingBackend
 from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
 from coord._client.settings import Password
 from coord._client.tls import Tls
@@ -31,7 +30,6 @@ from coord._core.durations import Timeout, timeout_seconds
 from coord._core.model import DEFAULT
 from coord._core.shutdown import ExitStage, at_exit
 from coord.errors import UsageError
-from coord.recipes._blocking._methods import Recipes
 
 connect = Client
 """Create a client: ``with coord.connect() as client``."""
@@ -235,43 +233,15 @@ def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
 _handover = inheritance.Handover(_settings_for_children, _adopt)
 
 
-class DefaultClient(Recipes):
-    """The recipes, bound to whichever client is the default at call time.
-
-    A decorator such as ``@coord.once("migrate")`` is applied at import time, usually before the application has
-    configured a client.
-    """
-
-    def __repr__(self) -> str:
-        return "<the default client>"
-
-    def _client(self) -> Client:
-        return default_client()
-
-    @property
-    def _backend(self) -> BlockingBackend:
-        """See `Client._backend`."""
-        return self._client()._backend
-
-    @property
-    def timeout(self) -> float | None:
-        """See `Client.timeout`."""
-        return self._client().timeout
-
-    def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """See `Client._background`."""
-        return self._client()._background(function, name=name)
+default = DefaultClient(default_client)
 
 
-default = DefaultClient()
-
-
-class _BoundOnFirstUse(DefaultClient):
+class _BoundOnFirstUse:
     """Binds an object that is created before the default client exists, usually at import time."""
 
     _bound: Client | None = None
 
-    def _client(self) -> Client:
+    def __call__(self) -> Client:
         if client_choices:  # the object can outlive a test's or a lifespan's client
             return default_client()
         self._bound = self._bound or default_client()
@@ -280,7 +250,8 @@ class _BoundOnFirstUse(DefaultClient):
 
 def default_or_later() -> Client | DefaultClient:
     """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
-    return default_client() if client_choices or (_in_use and _default and not _default.closed) else _BoundOnFirstUse()
+    is_known = client_choices or (_in_use and _default and not _default.closed)
+    return default_client() if is_known else DefaultClient(_BoundOnFirstUse())
 
 
 def _close_default() -> None:

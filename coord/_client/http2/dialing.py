@@ -95,10 +95,6 @@ class SecureExchange(Exchange[C]):
         self._shake_hands()
         return self._to_server.read()
 
-    def ping(self) -> bytes:
-        """Return a PING frame, which the server must acknowledge."""
-        return self._encrypt(super().ping())
-
     def receive(self, data: bytes) -> bytes:
         """Process received data, and return the data to send.
 
@@ -117,7 +113,10 @@ class SecureExchange(Exchange[C]):
         return super().receive(data)
 
     def _flush(self) -> bytes:
-        return self._encrypt(super()._flush())
+        data = memoryview(super()._flush())
+        while data and not self._failed:  # OpenSSL refuses to encrypt anything after a failure
+            data = data[self._tls.write(data) :]  # it encrypts one record at a time
+        return self._to_server.read()
 
     def _shake_hands(self) -> bool:
         """Continue the handshake and return whether it is complete."""
@@ -128,18 +127,8 @@ class SecureExchange(Exchange[C]):
         if self._tls.selected_alpn_protocol() not in ("h2", None):
             raise ProtocolError("the server does not speak HTTP/2")
         self._established = True
-        self._write(super().preface())
+        self._outgoing.append(super().preface())
         return True
-
-    def _encrypt(self, data: bytes) -> bytes:
-        if data and not self._failed:  # OpenSSL refuses to encrypt anything after a failure
-            self._write(data)
-        return self._to_server.read()
-
-    def _write(self, data: bytes) -> None:
-        size = 0
-        while size < len(data):  # OpenSSL encrypts one record at a time
-            size += self._tls.write(memoryview(data)[size:])
 
     def _decrypt(self) -> bytes:
         parts = []
@@ -152,7 +141,7 @@ class SecureExchange(Exchange[C]):
                 parts.append(part)
         except ssl.SSLWantReadError:
             pass  # the last record is incomplete
-        return parts[0] if len(parts) == 1 else b"".join(parts)
+        return b"".join(parts)
 
 
 def _explained(error: ssl.SSLError) -> Broken:

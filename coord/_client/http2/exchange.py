@@ -201,7 +201,6 @@ class Exchange(Generic[C]):
         self._outgoing: list[bytes] = []
         self._unsent: dict[int, C] = {}  # open-ended streams, and calls with a partially sent request
         self._window = self._window_of_stream = frames.DEFAULT_WINDOW
-        self._window_grew = False
         self._received = 0  # data bytes received since the last connection window update
         self._rest = b""  # an incomplete frame
         self._decoder: Decoder[Status | None] = Decoder(_read_headers)
@@ -233,8 +232,6 @@ class Exchange(Generic[C]):
         """Send another message on an open-ended stream."""
         if stream.answer is None:
             stream.unsent = memoryview(b"".join((stream.unsent, PREFIX.pack(0, len(message)), message)))
-            if stream.stream_id:
-                self._send_unsent(stream)
         return self._flush()
 
     def consumed(self, stream: C) -> bytes:
@@ -251,7 +248,8 @@ class Exchange(Generic[C]):
 
     def ping(self) -> bytes:
         """Return a PING frame."""
-        return _PING
+        self._outgoing.append(_PING)
+        return self._flush()
 
     def receive(self, data: bytes) -> bytes:
         """Process received data.
@@ -332,11 +330,8 @@ class Exchange(Generic[C]):
 
     def _flush(self) -> bytes:
         """Return all data that can be sent now, including parts of blocked requests."""
-        if self._window_grew:
-            self._window_grew = False
-            for call in tuple(self._unsent.values()):
-                if self._window <= 0:
-                    break
+        for call in tuple(self._unsent.values()):
+            if call.unsent and self._window > 0:
                 self._send_unsent(call)
         while self._queue and len(self.calls) < self._max_streams and not self.exhausted:
             call = next(iter(self._queue))
@@ -428,7 +423,6 @@ class Exchange(Generic[C]):
             raise ProtocolError(f"a frame of type {kind} has a wrong size: {len(payload)} bytes") from error
 
     def _apply_settings(self, payload: bytes) -> None:
-        self._window_grew = True
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW_SIZE:
                 for call in self._unsent.values():
@@ -442,7 +436,6 @@ class Exchange(Generic[C]):
             self._window += more
         elif stream_id in self._unsent:
             self._unsent[stream_id].window += more
-        self._window_grew = bool(self._unsent)
 
 
 def _reset_status(code: int) -> Status:

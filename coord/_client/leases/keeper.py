@@ -257,12 +257,6 @@ class Keeper:
             self._context.next_poll = earliest
         return earliest if earliest < math.inf else None
 
-    @property
-    def next_loss(self) -> float:
-        """The earliest time a session becomes LOST unless it is renewed, or infinity."""
-        with self._context.lock:
-            return min((each.proven_until for each in self._sessions if each.phase is Phase.LIVE), default=math.inf)
-
     def close(self, deadline: float) -> None:
         """Begin shutdown. Keep polling until `closed` is true, which happens no later than `deadline`.
 

@@ -67,7 +67,6 @@ class LeaseSession:
         self.proven_until = -math.inf
         self._unsure_from = -math.inf
         self._grant_in_flight = False  # a grant was sent and its outcome is unknown
-        self._grant_abandoned = False  # the grant was abandoned, so no key was ever attached to the lease
         self._must_confirm = False  # the grant response was so late that a renewal must confirm the lease
         self._listeners = Listeners()
         self._backoff = Backoff(first=min(0.1, requested_ttl / 20), limit=min(1.0, requested_ttl / 8))
@@ -206,7 +205,6 @@ class LeaseSession:
         """
         self.last_error = self.last_error or OutcomeUnknown("no response to the lease grant")
         self._grant_in_flight = False
-        self._grant_abandoned = True
         self.phase = Phase.LOST
         self._cause = "unanswered"
         self._next_request = now
@@ -245,7 +243,7 @@ class LeaseSession:
     def _revoke_done(self, error: CoordError | None, now: float) -> None:
         if self.phase is not Phase.LOST:
             return
-        if error is None or isinstance(error, LeaseNotFound) or self._grant_abandoned:
+        if error is None or isinstance(error, LeaseNotFound) or self._cause == "unanswered":
             # A lease whose grant got no response has no keys. One attempt is enough; if the lease exists, it will
             # expire.
             self.phase = Phase.GONE

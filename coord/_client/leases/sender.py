@@ -15,7 +15,7 @@ from coord._client.settings import Settings
 from coord._core import clock
 from coord._wire import methods, status
 from coord._wire.statuses import Status
-from coord.errors import CoordError, Unavailable
+from coord.errors import CoordError, RequestError, Unavailable
 
 T = TypeVar("T")
 
@@ -25,6 +25,11 @@ INLINE_SECONDS: Final = 1.0
 
 WRITES_MAX: Final = 16
 """Maximum number of requests in flight, excluding renewals."""
+
+REVIVE_SECONDS: Final = 10.0
+
+Revive = Callable[[float | None], None]
+"""Restarts the server if possible, within the given number of seconds."""
 
 Done = Callable[[Any, CoordError | None], None]
 """Called once, in any thread, with a request's result or error. Must not block."""
@@ -39,12 +44,15 @@ class RequestSender:
     Args:
         settings: The endpoints and credentials.
         history: Shared with the client's connection.
-        on_unreachable: Called from any thread when connecting fails.
+        revive: Called by one worker thread at a time when connecting fails.
+        on_no_server: Called with the error if `revive` fails.
     """
 
-    def __init__(self, settings: Settings, history: History, on_unreachable: Callable[[], None]) -> None:
-        self._connection = Connection(settings, history)
-        self._on_unreachable = on_unreachable
+    def __init__(
+        self, settings: Settings, history: History, revive: Revive | None, on_no_server: Callable[[CoordError], None]
+    ) -> None:
+        self._connection = Connection(settings, history, unreachable=revive)
+        self._on_no_server = on_no_server
         # A slow disk delays all writes, but must not delay renewals.
         self._renewals, self._writes = _Workers(None), _Workers(WRITES_MAX)
 
@@ -64,9 +72,12 @@ class RequestSender:
         try:
             result = self._connection.unary(call, deadline=deadline, once=True)
         except CoordError as error:
-            if not status.row(Status(getattr(error, "code", 0), getattr(error, "text", ""))).reached:
-                self._on_unreachable()
             done(None, error)
+            if isinstance(error, RequestError) and not status.row(Status(error.code, error.text)).reached:
+                try:
+                    self._connection.revive(clock.now() + REVIVE_SECONDS)
+                except CoordError as failure:
+                    self._on_no_server(failure)
         except BaseException as error:
             # A bug kills this thread, but the requester must still get a result.
             done(None, Unavailable(f"a keeper request failed: {error!r}"))

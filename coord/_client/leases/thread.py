@@ -22,7 +22,7 @@ from coord._client.connection.history import History
 from coord._client.http2.waker import Waker, check_poll
 from coord._client.leases.keeper import Keeper
 from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
-from coord._client.leases.sender import RequestSender
+from coord._client.leases.sender import RequestSender, Revive
 from coord._client.settings import Settings
 from coord._core import clock, fork
 from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
@@ -36,11 +36,6 @@ logger = logging.getLogger("coord.keeper")
 CLOSE_SECONDS: Final = 1.0
 """How long closing a client tries to revoke its leases. Any that remain are left to expire."""
 
-_REVIVE_SECONDS: Final = 10.0
-
-Revive = Callable[[float | None], object]
-"""Restarts the server if possible, within the given number of seconds."""
-
 
 class KeeperThread:
     """Polls a keeper and sends its requests. Must not reference the client, or it could never be collected.
@@ -49,16 +44,16 @@ class KeeperThread:
         settings: The endpoints and credentials.
         history: Shared with the client's connection.
         namespace: Prefix of all keys.
-        revive: Called in the keeper's thread when no server is reachable.
+        revive: Called in a worker thread when no server is reachable.
 
     Attributes:
         keeper: The keeper. Call `start` before giving it work.
         ended: Fires when the thread is about to exit.
     """
 
-    def __init__(self, settings: Settings, history: History, *, namespace: bytes, revive: Revive) -> None:
+    def __init__(self, settings: Settings, history: History, *, namespace: bytes, revive: Revive | None) -> None:
         self._revive = revive
-        self._reviving = self._closing = False
+        self._closing = False
         self._settings = settings
         self._history = history
         self._namespace = namespace
@@ -124,12 +119,6 @@ class KeeperThread:
         self._events.append(event)
         self._waker.post()
 
-    def _on_unreachable(self) -> None:
-        # Concurrent requests fail together, but one restart is enough.
-        if not self._reviving:
-            self._reviving = True
-            self._call_in_thread(self._revive_server)
-
     def _on_history_lost(self, _error: HistoryLost) -> None:
         # Deferred, because the detecting thread may hold locks.
         self._call_in_thread(partial(self.keeper.lose_all, "history"))
@@ -145,7 +134,7 @@ class KeeperThread:
             first.join()
             return
         stop_listening = self._history.on_lost(self._on_history_lost)
-        sender = RequestSender(self._settings, self._history, self._on_unreachable)
+        sender = RequestSender(self._settings, self._history, self._revive, self.keeper.no_server)
         try:
             while not self.keeper.closed:
                 for request in self.keeper.poll(clock.now()):
@@ -190,15 +179,6 @@ class KeeperThread:
             owner = exits.identity(os.getpid())
             return () if owner is None else ((OWNER_METADATA, owner),)
         return ()
-
-    def _revive_server(self) -> None:
-        try:
-            # This thread must be free again in time to report the next lease loss.
-            self._revive(max(0.0, min(_REVIVE_SECONDS, self.keeper.next_loss - clock.now())))
-        except CoordError as error:
-            self.keeper.no_server(error)
-        finally:
-            self._reviving = False
 
 
 _threads: Final[weakref.WeakSet[KeeperThread]] = weakref.WeakSet()

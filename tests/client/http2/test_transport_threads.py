@@ -306,6 +306,8 @@ def test_a_call_during_another(server: Answering) -> None:
         assert not calls._open_connections()
 
 
+# An interrupt between creating a socket and storing it leaves the unconnected socket to its finalizer.
+@pytest.mark.filterwarnings(r"ignore:unclosed .*laddr=\('0.0.0.0', 0\):ResourceWarning")
 def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> None:
     def interrupted() -> None:
         raise InterruptedByTest

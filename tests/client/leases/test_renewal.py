@@ -360,16 +360,6 @@ def test_closing_ends_requests_for_sessions() -> None:
         driver.keeper.request_session(10, outcomes.append)
 
 
-def test_next_loss() -> None:
-    driver = ManualDriver()
-    assert driver.keeper.next_loss == float("inf")
-    long, short = driver.session(60), driver.session(10)
-    assert driver.keeper.next_loss == short.proven_until < long.proven_until
-    driver.clock.advance(10)
-    driver.poll()
-    assert driver.keeper.next_loss == long.proven_until
-
-
 def test_the_safety_margin_is_limited() -> None:
     assert safety_margin(2) == pytest.approx(0.1)
     assert safety_margin(10) == pytest.approx(0.5)

@@ -13,15 +13,13 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection.history import History
-from coord._client.leases.keeper import Keeper
 from coord._client.leases.sender import WRITES_MAX, RequestSender
-from coord._client.leases.thread import KeeperThread
 from coord._client.network_backend import BlockingBackend
 from coord._client.settings import Settings
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._wire import methods
-from coord.errors import CallTimeout, ClosedError, Unavailable
+from coord.errors import CallTimeout, ClosedError, LocalServerError, Unavailable
 
 
 def _bug() -> None:
@@ -41,15 +39,19 @@ def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.Monke
     backend.close()
 
 
-def test_starting_the_server_does_not_delay_on_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The keeper's thread waits for the server, and it also calls on_lost."""
-    monkeypatch.setattr(clock, "now", lambda: 100.0)
-    monkeypatch.setattr(Keeper, "next_loss", 107.0)
-    asked: list[float | None] = []
-    settings = Settings((Endpoint("127.0.0.1:1"),))
-    thread = KeeperThread(settings, History(), namespace=b"", revive=asked.append)
-    thread._revive_server()
-    assert asked == [7.0]
+def test_starting_the_server_does_not_block_the_keeper() -> None:
+    """The keeper's thread calls on_lost, so it must not wait for the server."""
+    threads = queue.SimpleQueue[str]()
+
+    def revive(_seconds: float | None) -> None:
+        threads.put(threading.current_thread().name)
+        raise LocalServerError("it cannot start")
+
+    backend = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))), revive=revive)
+    with pytest.raises(LocalServerError):
+        run_blocking(backend.session(10, deadline=backend.now() + 20))
+    backend.close()
+    assert threads.get() == "coord-keeper-request"
 
 
 def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +79,7 @@ def test_without_worker_threads_requests_are_sent_by_the_keepers_thread(monkeypa
     def no_thread(_thread: threading.Thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    sender = RequestSender(Settings((Endpoint("127.0.0.1:1"),)), History(), lambda: None)
+    sender = RequestSender(Settings((Endpoint("127.0.0.1:1"),)), History(), None, print)
     monkeypatch.setattr(threading.Thread, "start", no_thread)
     reported: list[Any] = []
     sender.send(calls.revoke(7), clock.now() + 20, lambda _result, error: reported.append(error))
@@ -96,7 +98,7 @@ def test_slow_writes_do_not_delay_renewals(monkeypatch: pytest.MonkeyPatch) -> N
         raise Unavailable("no server")
 
     monkeypatch.setattr(Connection, "unary", unary)
-    sender = RequestSender(Settings((Endpoint("127.0.0.1:1"),)), History(), lambda: None)
+    sender = RequestSender(Settings((Endpoint("127.0.0.1:1"),)), History(), None, print)
     for _ in range(WRITES_MAX + 5):
         sender.send(calls.revoke(7), clock.now() + 20, lambda *_: None)
     sender.send(calls.keep_alive(7), clock.now() + 20, lambda *_: None)

@@ -56,6 +56,9 @@ def _suspend(waiter: Waiter) -> Generator[Waiter, None, None]:
 class SimBackend(BackendBase):
     """See `coord._core.backend.Backend`. Every wait suspends the current coroutine until the world resumes it."""
 
+    healthy = True
+    history_lost_at = -math.inf
+
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
         self._client = client
