@@ -80,9 +80,6 @@ class Client(ClientBase, Recipes):
         NotConfigured: If no endpoint is given and a local server is not allowed here.
     """
 
-    _created_backend: BlockingBackend | None = None
-    _tasks: BackgroundTasks | None = None
-
     def __init__(
         self,
         url: str | Sequence[str] | None = None,
@@ -99,13 +96,16 @@ class Client(ClientBase, Recipes):
         self._place = server_address.find(url)
         try:
             settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
-            revive = self._place.revive if self._place.local is not None else None
-            self._connection = Connection(settings, self._history, unreachable=revive)
-            self._core = self._connection.core
-            self._caller = Caller(self._connection, self._place, self._namespace, self._timeout)
         except BaseException:
             self._place.leave()
             raise
+        self._connection = Connection(settings, self._history, unreachable=self._place.revive)
+        self._core = self._connection.core
+        self._caller = Caller(self._connection, self._place, self._namespace, self._timeout)
+        self._unchecked_backend = BlockingBackend(
+            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
+        )
+        self._tasks = BackgroundTasks(self._unchecked_backend)
 
     def __enter__(self) -> Self:
         return self
@@ -125,13 +125,12 @@ class Client(ClientBase, Recipes):
         """
         try:
             try:
-                finish_calls(self._ensure_backend())
+                finish_calls(self._unchecked_backend)
             finally:
-                if self._tasks is not None:
-                    self._tasks.close()
+                self._tasks.close()
         finally:
             try:
-                self._ensure_backend().close()
+                self._unchecked_backend.close()
             finally:
                 try:
                     self._connection.close()
@@ -355,18 +354,7 @@ class Client(ClientBase, Recipes):
         """
         if self._place.embedded is not None:
             self._place.check_process()
-        return self._created_backend or self._ensure_backend()
-
-    def _ensure_backend(self) -> BlockingBackend:
-        if self._created_backend is not None:
-            return self._created_backend
-        created = BlockingBackend(
-            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
-        )
-        # Two threads can race here, as can a thread and a signal handler, which must not block on a lock. `setdefault`
-        # is atomic. A second backend would start a second keeper that is never closed.
-        backend: BlockingBackend = vars(self).setdefault("_created_backend", created)
-        return backend
+        return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
         """Run a coroutine function that takes the backend as a background task, until the client is closed.
@@ -374,9 +362,8 @@ class Client(ClientBase, Recipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        backend = self._backend  # not cached: it raises ForkedError in some forked children
-        tasks = self._tasks or vars(self).setdefault("_tasks", BackgroundTasks(backend))
-        return tasks.start(function, name=name)
+        self._place.check_process()
+        return self._tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
         """Call `callback` with the new `health` whenever the connection state changes.
