@@ -128,7 +128,7 @@ def run_tutorial(bin_dir: Path, folder: Path) -> None:
             COORD_LOCAL_DIR=stack.enter_context(tempfile.TemporaryDirectory()),  # a socket's path must be short
             no_proxy="*",
         )
-        stack.callback(subprocess.run, [bin_dir / "coord", "local", "stop"], env=environment, capture_output=True)
+        stack.callback(lambda: subprocess.call([bin_dir / "coord", "local", "stop"], env=environment))
         terminals = {name: Terminal(folder, name, environment) for name in (f"Terminal {n}" for n in (4, 3, 2, 1))}
         for terminal in terminals.values():
             stack.callback(terminal.finish, signal.SIGTERM)
