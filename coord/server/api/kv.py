@@ -111,7 +111,7 @@ class KvApi:
             while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
                 await stream.send(b"\n%b%b" % (varint(len(part)), part))
 
-    def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Pending[Any]:
+    def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Any:
         """Write one key.
 
         Raises:
@@ -120,7 +120,7 @@ class KvApi:
         self._check(check_put, request, put=request)
         return self._propose(ctx, self._auth.check_put, request, put=request)
 
-    def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Pending[Any]:
+    def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Any:
         """Delete keys.
 
         Raises:
@@ -129,12 +129,11 @@ class KvApi:
         check_delete(request)
         return self._propose(ctx, self._auth.check_delete, request, delete_range=request)
 
-    def _propose(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Pending[Any]:
+    def _propose(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Any:
         replica, caller = self._replica, ctx.identity
-        pending: Pending[Any] = when_permitted(
-            replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body)
-        )
-        return pending
+        if not self._auth.enabled:
+            return replica.propose_for(caller, **body)
+        return when_permitted(replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body))
 
     def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         """Run a transaction. Read-only transactions need no log entry.

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from coord.server.raft import election, membership, reading, receiving, replication, roles
 from coord.server.raft.configuration import ConfChange
-from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, HardState, Ready, Role, SoftState
+from coord.server.raft.consensus import NORMAL, ConfState, HardState, Ready, Role, SoftState
 from coord.server.raft.core import Core
 from coord.server.raft.log import Storage
 from coord.server.raft.messages import Kind, Message
@@ -121,15 +121,12 @@ class RaftNode:
         receiving.receive(self._core, message)
 
     def propose(self, data: bytes, kind: int = NORMAL) -> bool:
-        return receiving.propose(self._core, kind, data)
+        """Propose an entry. Return False if it was dropped.
 
-    def propose_conf_change(self, change: ConfChange) -> bool:
-        """Propose a configuration change. Return False if it was dropped.
-
-        If another change is pending, an empty entry is appended instead. A committed change takes effect when
-        `apply_conf_change` is called.
+        While a configuration change is pending, an empty entry is appended in place of another one. A committed change
+        takes effect when `apply_conf_change` is called.
         """
-        return receiving.propose(self._core, CONF_CHANGE, change.encode())
+        return receiving.propose(self._core, kind, data)
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
         """Apply a committed change. Unless it is deferred, call this before `advance` for its `Ready`.

@@ -43,7 +43,7 @@ def test_entries_at_an_index_already_used_replace_what_follows(tmp_path: Path) -
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.write(Wal.encode(None, [entry(3, 2, b"new")]))
-    assert wal.last_index == 3
+    assert wal._last_index == 3
     wal.write(Wal.encode(None, [entry(4, 2, b"newer")]))
     wal.close()
     _, recovered = open_log(RealFiles(), tmp_path)
@@ -102,7 +102,7 @@ def test_purged_segments_are_gone_and_the_rest_is_complete(tmp_path: Path) -> No
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 41):
         wal.write(Wal.encode(HardState(1, 1, index - 1), [entry(index, data=b"x" * 500)]))
-    before = wal.segments
+    before = len(wal._segments)
     assert wal.purge(40) == 0, "nothing is purged without a mark"
     wal.save_mark(SnapshotMetadata(30, 1, ConfState((1,))))
     removed = wal.purge(20)
@@ -250,7 +250,7 @@ def test_the_alarm_fits_into_the_reserve_when_the_segment_is_full(tmp_path: Path
     for index in range(1, 4):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
     wal.write(Wal.encode(None, [entry(4, data=b"alarm" * 150)]))
-    assert wal.segments == 2
+    assert len(wal._segments) == 2
     with pytest.raises(WalFailed, match="reserve is used up"):
         wal.write(Wal.encode(None, [entry(5, data=b"x" * 2000)]))
     wal.close()

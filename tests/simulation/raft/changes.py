@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from coord.server.raft.configuration import ChangeKind, ConfChange
+from coord.server.raft.consensus import CONF_CHANGE
 
 if TYPE_CHECKING:
     from tests.simulation.raft.simulation import Simulation
@@ -31,7 +32,7 @@ class Changes:
         member = self._simulation.some_member()
         if member is not None and member.node is not None:
             for _ in range(1 + self._simulation.draw(3) // 2):
-                member.node.propose_conf_change(self._one())
+                member.node.propose(self._one().encode(), CONF_CHANGE)
             member.handle()
 
     def _one(self) -> ConfChange:

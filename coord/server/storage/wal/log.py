@@ -159,15 +159,6 @@ class Wal:
     def needs_preallocation(self) -> bool:
         return not self._allocator.is_ready
 
-    @property
-    def last_index(self) -> int:
-        """The index of the last durable entry."""
-        return self._last_index
-
-    @property
-    def segments(self) -> int:
-        return len(self._segments)
-
     @staticmethod
     def encode(
         hard_state: HardState | None, entries: Sequence[Entry], mark: SnapshotMetadata | None = None

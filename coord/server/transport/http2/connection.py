@@ -86,6 +86,7 @@ class Connection(asyncio.Protocol):
     Attributes:
         transport: The asyncio transport, which also provides the client's address and certificate.
         writer: Sends the frames of all streams.
+        streams: The open streams by ID.
     """
 
     def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop) -> None:
@@ -97,6 +98,7 @@ class Connection(asyncio.Protocol):
         self._reader = FrameReader(
             server.keepalive, server.parse_headers, partial(server.open_stream, self), self.writer, self._monitor
         )
+        self.streams = self._reader.streams
         self._input = b""  # received but not yet parsed
         self._output: list[bytes] = []  # to be written together
         self._output_bytes = 0
@@ -106,11 +108,6 @@ class Connection(asyncio.Protocol):
         self._preface_received = False
         self._draining = False
         self._closed = False
-
-    @property
-    def streams(self) -> dict[int, Stream]:
-        """The open streams by ID."""
-        return self._reader.streams
 
     # Called by the event loop
 
@@ -221,7 +218,7 @@ class Connection(asyncio.Protocol):
         if self._output_bytes > _WRITE_BUFFER_BYTES:
             self._flush()
         elif not self._processing:
-            if len(self._reader.streams) < 2:
+            if len(self.streams) < 2:
                 self._flush()
             elif len(self._output) == 1:
                 self._loop.call_soon(self._flush)
@@ -236,7 +233,7 @@ class Connection(asyncio.Protocol):
         self._write(frames.frame(frames.PING, 0, 0, _KEEPALIVE_PING))
 
     def _response_sent(self, stream: Stream) -> None:
-        self._reader.streams.pop(stream.stream_id, None)
+        self.streams.pop(stream.stream_id, None)
         if not stream.complete:
             # Tells the client not to send the rest of its request.
             self.writer.reset_stream(stream.stream_id, frames.NO_ERROR)
@@ -257,7 +254,7 @@ class Connection(asyncio.Protocol):
         self._write(frames.frame(frames.GOAWAY, 0, 0, goaway) + frames.frame(frames.PING, 0, 0, DRAIN_PING))
 
     def _close_if_drained(self) -> None:
-        if self._reader.goaway_acknowledged and not self._reader.streams and not self._closed:
+        if self._reader.goaway_acknowledged and not self.streams and not self._closed:
             self._close(frames.NO_ERROR, "")
 
     def _close(self, code: int, text: str) -> None:

@@ -173,7 +173,7 @@ class Member:
 
     def change(self, one: tuple[ChangeKind, int]) -> bool:
         """Propose a configuration change."""
-        return self.node.propose_conf_change(change(one))
+        return self.node.propose(change(one).encode(), CONF_CHANGE)
 
     def tick(self, count: int = 1) -> list[Message]:
         sent = []
