@@ -33,7 +33,6 @@ CoordError
 │   └── BarrierTimeout (BarrierBroken)
 ├── BarrierBroken (BrokenBarrierError, BrokenBarrierError)
 ├── TxnConflict
-├── CacheFull
 ├── NotOwner (RuntimeError, ValueError)
 ├── NoCandidate
 ├── OutOfBounds (ValueError)
@@ -416,18 +415,6 @@ class TxnConflict(CoordError):
     keys: Sequence[bytes] = ()
 
     retryable = True
-
-
-class CacheFull(CoordError):
-    """The cached keys need more memory than allowed. The cache has stopped; raise its limit or cache fewer keys.
-
-    Attributes:
-        max_bytes: The limit in bytes.
-        keys: Number of keys at that time.
-    """
-
-    max_bytes: int = 0
-    keys: int = 0
 
 
 class NotOwner(CoordError, RuntimeError, ValueError):

@@ -125,7 +125,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rlock import AsyncReentrantGuard, AsyncRLock
     from coord.recipes.locks.rwlock import AsyncReadLock, AsyncRWLock, AsyncWriteLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
-    from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind, OnEvent
+    from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind
     from coord.recipes.membership.party import AsyncMembership, AsyncParty, PartyChange, PartyMember
     from coord.recipes.queue.admin import ActiveJob
     from coord.recipes.queue.dead import DeadJob
@@ -277,7 +277,6 @@ if TYPE_CHECKING:
         "MonitorEventKind",
         "MultiGuard",
         "OnCompacted",
-        "OnEvent",
         "Once",
         "OnceGuard",
         "Op",

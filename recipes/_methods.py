@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.locks.synchronized import P, R
-    from coord.recipes.membership.monitor import AsyncMonitor, OnEvent
+    from coord.recipes.membership.monitor import AsyncMonitor
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob
@@ -398,21 +398,14 @@ class AsyncRecipes:
 
         return AsyncParty(self, name, timeout=timeout)
 
-    def monitor(
-        self: RecipeClient,
-        party: str,
-        *,
-        on_event: OnEvent | None = None,
-        mass: float = 0.5,
-        timeout: Timeout = DEFAULT,
-    ) -> AsyncMonitor:
+    def monitor(self: RecipeClient, party: str) -> AsyncMonitor:
         """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
 
         See `coord.aio.monitor`.
         """
         from coord.recipes.membership.monitor import AsyncMonitor
 
-        return AsyncMonitor(self, party, on_event=on_event, mass=mass, timeout=timeout)
+        return AsyncMonitor(self, party)
 
     def config(
         self: RecipeClient,
@@ -453,12 +446,7 @@ class AsyncRecipes:
         )
 
     def cache(
-        self: RecipeClient,
-        key: str | bytes,
-        *,
-        prefix: bool = True,
-        max_bytes: int | None = None,
-        timeout: Timeout = DEFAULT,
+        self: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT
     ) -> AsyncKeyCache:
         """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
 
@@ -466,7 +454,7 @@ class AsyncRecipes:
         """
         from coord.recipes.cache import AsyncKeyCache
 
-        return AsyncKeyCache(self, key, prefix=prefix, max_bytes=max_bytes, timeout=timeout)
+        return AsyncKeyCache(self, key, prefix=prefix, timeout=timeout)
 
     async def stm(
         self: RecipeClient,

@@ -1,15 +1,14 @@
 """A local cache of a key or key range, kept current by a watch. It always reflects one complete revision.
 
 A watch reports nothing for revisions outside its range, so a cache waiting for a revision cannot tell whether it is
-current or an event is in flight. `confirm_current` decides this with one small read: if the key count is unchanged and
-no key is newer than the cached revision, nothing has changed.
+current or an event is in flight. `CacheMirror.confirm` decides this with one small read: if the key count is unchanged
+and no key is newer than the cached revision, nothing has changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -17,17 +16,13 @@ from coord._core.durations import Timeout
 from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, KeyValue, WatchEvent
 from coord._core.ops import span
-from coord._core.validation import check_int
 from coord._core.waiting import AsyncMailbox
-from coord.errors import CacheFull, WaitTimeout
+from coord.errors import WaitTimeout
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.snapshot import Pairs, RangeSnapshot, SnapshotMirror
 from coord.recipes._base.view import AsyncLiveView
-
-ENTRY_OVERHEAD: Final = 300
-"""The memory overhead of an entry in bytes, excluding its key and value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +43,10 @@ class CacheChange:
 
 
 class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
-    """Mirrors the keys of a range, and raises `CacheFull` once they exceed `max_bytes`."""
+    """Mirrors the keys of a range."""
 
-    def __init__(self, backend: Backend, start: bytes, end: bytes, max_bytes: int | None = None) -> None:
+    def __init__(self, backend: Backend, start: bytes, end: bytes) -> None:
         super().__init__(backend, start, end, "the cached keys")
-        self._max_bytes = max_bytes
-        self.size = 0
         self._read_started_at = 0  # the known revision when the latest read of the whole range was sent
 
     async def read(self, deadline: float | None) -> list[CacheChange]:
@@ -62,11 +55,7 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
         return await super().read(deadline)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[CacheChange]:
-        """Replace the whole state with the keys at `revision`, and return the changes.
-
-        Raises:
-            CacheFull: If it exceeds the memory limit.
-        """
+        """Replace the whole state with the keys at `revision`, and return the changes."""
         # The revision decreases if the cluster was restored from a backup, and the cache must accept that. But if a
         # newer revision was confirmed while the read was in flight, the response is outdated and is ignored.
         if self._read_started_at != self.revision > revision:
@@ -74,27 +63,24 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
         return super().replace(items, revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[CacheChange]:
-        """Apply the events of one revision, and return the changes.
-
-        Raises:
-            CacheFull: If it exceeds the memory limit.
-        """
+        """Apply the events of one revision, and return the changes."""
         if revision <= self.revision:
             return []  # these changes were undone before the confirmed revision
         return super().apply(events, revision)
 
-    def confirm(self, revision: int, count: int, newest: int) -> bool:
-        """Advance to `revision` if the cached state is still valid at that revision. Otherwise return False.
+    async def confirm(self, retrier: Retrier) -> bool:
+        """Advance to the store's revision if the cached state is still valid. False means that an event is in flight.
 
-        At that revision there were `count` keys, and the newest was written at revision `newest`. If that is no later
-        than the cached revision, no key has been written since. If the count also matches, none has been deleted.
+        If the newest key is no later than the cached revision, no key has been written since. If the count also
+        matches, none has been deleted.
         """
+        newest = Get(self._start, self._end, limit=1, order=Order.DESCEND, target=Target.MOD, keys_only=True)
+        found = await retrier.read(newest)
         with self._lock:
-            if self.revision < revision:
-                if newest > self.revision or count != len(self._values):
+            if self.revision < found.header.revision:
+                if found.count != len(self._values) or any(item.mod_revision > self.revision for item in found.items):
                     return False
-                self.revision = revision
-                self._snapshot = None
+                self.revision, self._snapshot = found.header.revision, None
             return True
 
     def _parse(self, item: KeyValue) -> KeyValue:
@@ -105,34 +91,6 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
             CacheChange(item.key, old, new, revision) for old, new in changed if old != new and (item := old or new)
         ]
         return sorted(found, key=lambda change: change.key)
-
-    def _on_update(self, changed: Pairs[KeyValue], stored: Mapping[bytes, KeyValue | None]) -> None:
-        self.size += sum(_size_of(after) - _size_of(before) for before, after in changed)
-        if self._max_bytes is not None and self.size > self._max_bytes:
-            raise CacheFull(
-                f"the cached keys use {self.size} bytes, which exceeds the limit of {self._max_bytes}",
-                max_bytes=self._max_bytes,
-                keys=len(self._values),
-            )
-
-
-def _size_of(item: KeyValue | None) -> int:
-    return 0 if item is None else len(item.key) + len(item.value) + ENTRY_OVERHEAD
-
-
-async def confirm_current(
-    backend: Backend, start: bytes, end: bytes, mirror: CacheMirror, deadline: float | None
-) -> bool:
-    """Check with one small read whether the mirror is current. False means that an event is in flight.
-
-    Raises:
-        CallTimeout: If there was no response in time.
-        RequestRefused, HistoryLost, ClosedError.
-    """
-    newest = Get(start, end, limit=1, order=Order.DESCEND, target=Target.MOD, keys_only=True)
-    found = await Retrier(backend, deadline).read(newest)
-    first = found.first
-    return mirror.confirm(found.header.revision, found.count, first.mod_revision if first is not None else 0)
 
 
 class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
@@ -145,11 +103,10 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
-        max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
+        UsageError: If a single key is empty.
 
     Example:
         >>> import coord
@@ -161,18 +118,9 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
     """
 
     def __init__(
-        self,
-        client: RecipeClient,
-        key: str | bytes,
-        *,
-        prefix: bool = True,
-        max_bytes: int | None = None,
-        timeout: Timeout = DEFAULT,
+        self, client: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT
     ) -> None:
-        if max_bytes is not None:
-            check_int(max_bytes, "max_bytes", minimum=1)
         self._start, self._end = span(key, prefix=prefix)
-        self._max_bytes = max_bytes
         super().__init__(client, timeout, f"the cache of {as_text(to_bytes(key))!r}")
 
     @property
@@ -182,7 +130,6 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         Raises:
             UsageError: If the cache has not been opened.
             ClosedError: If the cache or its client is closed.
-            CacheFull: If the cache exceeded its memory limit.
             RequestRefused: If access to the keys was revoked.
         """
         return self._mirror.snapshot
@@ -192,7 +139,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         """The revision up to which the cache includes all changes.
 
         Raises:
-            ClosedError, CacheFull, RequestRefused: As for `snapshot`.
+            ClosedError, RequestRefused: As for `snapshot`.
         """
         return self._mirror.revision
 
@@ -217,7 +164,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, CacheFull, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, HistoryLost.
         """
         if self.revision < at_least:
             await self.wait_for(at_least, timeout=timeout)
@@ -229,16 +176,16 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, CacheFull, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
         with self._followed().waking(AsyncMailbox()) as news:
             while (mirror := self._mirror).revision < revision:
-                await run_async(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
+                await run_async(mirror.confirm(Retrier(self._client._backend, deadline)))
                 if mirror.revision < revision and not await news.wait(self._left(deadline)):
                     text = f"timed out waiting for {self._label} to reach revision {revision}"
                     raise WaitTimeout(text, revision=revision)
         return mirror.snapshot
 
     def _follow(self) -> CacheMirror:
-        return CacheMirror(self._client._backend, self._start, self._end, self._max_bytes)
+        return CacheMirror(self._client._backend, self._start, self._end)

@@ -19,7 +19,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Final, Self
 
 from coord._core.backend import Backend, Watching, WatchTarget
@@ -274,7 +274,7 @@ class Reader:
         self._buffer: deque[TopicMessage] = deque()
         self._watch: Watching | None = None
         self.closed = False  # by `close`
-        self._reported: set[bytes] = set()  # keys that are not messages
+        self._warn_once = cache(logger.warning)
 
     @property
     def position(self) -> int | None:
@@ -364,12 +364,10 @@ class Reader:
 
     def _add(self, items: Sequence[KeyValue]) -> None:
         for item in items:
-            message = self._keys.parse_message(item)
-            if message is not None:
+            if (message := self._keys.parse_message(item)) is not None:
                 self._buffer.append(message)
-            elif item.key not in self._reported:
-                self._reported.add(item.key)
-                logger.warning("ignoring key %r, which is not a topic message", item.key)
+            else:
+                self._warn_once("ignoring key %r, which is not a topic message", item.key)
 
     def close(self) -> None:
         """Stop reading. A concurrent call to `next` raises `ClosedError`."""

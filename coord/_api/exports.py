@@ -343,7 +343,6 @@ ORIGINS = {
         "AsyncMonitor": ("coord.recipes.membership.monitor", "AsyncMonitor"),
         "MonitorEvent": ("coord.recipes.membership.monitor", "MonitorEvent"),
         "MonitorEventKind": ("coord.recipes.membership.monitor", "MonitorEventKind"),
-        "OnEvent": ("coord.recipes.membership.monitor", "OnEvent"),
         "AsyncMembership": ("coord.recipes.membership.party", "AsyncMembership"),
         "AsyncParty": ("coord.recipes.membership.party", "AsyncParty"),
         "PartyChange": ("coord.recipes.membership.party", "PartyChange"),

@@ -8,12 +8,13 @@ expires `ttl` seconds after the process dies.
 from __future__ import annotations
 
 import os
+import re
 import threading
 import warnings
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
 from coord._core.backend import Declared
 from coord._core.coroutines import run_async
@@ -36,6 +37,18 @@ class Storable(Protocol):
 
 
 V = TypeVar("V", bound=Storable)
+
+ID_PATTERN: Final = "[A-Za-z0-9._~-]{1,128}"
+
+
+def check_member(member: Storable, name: object, pattern: str = ID_PATTERN) -> None:
+    """Raise `UsageError` unless a party member or a service instance with the ID `name` can be stored."""
+    if not (isinstance(name, str) and re.fullmatch(pattern, name)):
+        raise UsageError(f"id must be a str of the form {pattern}, got {name!r}")
+    try:
+        _ = member.key, member._encode()
+    except UnicodeEncodeError as error:
+        raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
 
 
 def warn_if_never_opened(owner: object, label: str) -> weakref.finalize[Any, Any]:

@@ -1,4 +1,4 @@
-"""Classifies the exceptions of user functions and of parsing stored values."""
+"""Classifies the exceptions of user functions."""
 
 from __future__ import annotations
 
@@ -8,11 +8,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coord._core.callables import async_call
-
-PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-"""Exceptions that parsing a stored value can raise. Other applications may have written it, so a number may be 1e999,
-an object may be a string, and JSON may be nested a million levels deep."""
-
 
 SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 """Exceptions that signal a shutdown rather than a failure of the work in progress."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import closing
 from math import inf
 from typing import Any, ClassVar, Generic, TypeVar
 
 from coord._core.backend import Backend, Watching, WatchTarget
+from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout, Compacted, CoordError, HistoryLost
@@ -141,3 +143,11 @@ class DiffMirror(Mirror[C]):
     @abstractmethod
     def diff(self, before: Any, after: Any) -> list[C]:
         """Return the changes between two values of `snapshot`. If `before` is None, every entry is new."""
+
+
+async def async_follow(create: Callable[[], Mirror[C]]) -> AsyncIterator[C]:
+    """Yield all changes of a new mirror, beginning with the existing entries."""
+    with closing(create()) as mirror:
+        while True:
+            for change in await run_async(mirror.next(None)):
+                yield change

@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from coord._core.keys import as_text
-from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.records import PARSE_ERRORS
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
@@ -80,7 +81,7 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
         self.revision = 0
         self._lock = threading.Lock()
         self._values: dict[bytes, V] = {}
-        self._invalid: set[bytes] = set()  # already logged
+        self._warn_once = cache(logger.warning)
         self._snapshot: RangeSnapshot[V] | None = None
         self._snapshots: WeakSet[RangeSnapshot[V]] = WeakSet()
 
@@ -131,9 +132,8 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
 
     def _load(self, item: KeyValue) -> V | None:
         value = self._parse(item)
-        if value is None and item.key not in self._invalid:
-            self._invalid.add(item.key)
-            logger.warning("ignoring invalid key %r among %s", item.key, self._label)
+        if value is None:
+            self._warn_once("ignoring invalid key %r among %s", item.key, self._label)
         return value
 
     def _update(self, stored: Mapping[bytes, V | None], revision: int) -> list[C]:

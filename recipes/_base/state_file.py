@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coord._system import files
-from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.records import PARSE_ERRORS
 
 FORMAT: Final = 1
 """The version of the state file format."""

@@ -22,11 +22,10 @@ from coord._core.durations import Timeout
 from coord._core.waiting import AsyncMailbox, Listeners, Mailbox, async_caller
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.mirror import DiffMirror, Mirror
+from coord.recipes._base.mirror import DiffMirror
 
 C = TypeVar("C")  # a change
-M = TypeVar("M", bound=Mirror[Any])
-D = TypeVar("D", bound=DiffMirror[Any])
+M = TypeVar("M", bound=DiffMirror[Any])
 B = TypeVar("B", Mailbox, AsyncMailbox)
 
 logger = logging.getLogger("coord.live")
@@ -278,7 +277,7 @@ def async_reopen_after_fork(view: Any) -> None:
     raise ForkedError(f"{view._label}: opened in the parent process; open it again in this process")
 
 
-class AsyncOpenable(LiveViewBase[M]):
+class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
     """A view that is opened with ``async with``, or with `open` and `close`."""
 
     _reopen = async_reopen_after_fork
@@ -323,10 +322,6 @@ class AsyncOpenable(LiveViewBase[M]):
 
     async def _consume(self, following: FollowTask[M], news: AsyncMailbox, backend: Backend) -> None:
         """Do slow work after changes, such as writing the state file, in a second background task."""
-
-
-class AsyncLiveView(AsyncOpenable[D], Generic[D, C]):
-    """A view whose changes can be iterated over."""
 
     async def changes(self) -> AsyncIterator[C]:
         """Yield the existing entries, then every change.

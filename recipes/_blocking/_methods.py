@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
-    from coord.recipes.membership.monitor import OnEvent
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
@@ -398,21 +397,14 @@ class Recipes:
 
         return Party(self, name, timeout=timeout)
 
-    def monitor(
-        self: RecipeClient,
-        party: str,
-        *,
-        on_event: OnEvent | None = None,
-        mass: float = 0.5,
-        timeout: Timeout = DEFAULT,
-    ) -> Monitor:
+    def monitor(self: RecipeClient, party: str) -> Monitor:
         """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
 
         See `coord.monitor`.
         """
         from coord.recipes._blocking.membership.monitor import Monitor
 
-        return Monitor(self, party, on_event=on_event, mass=mass, timeout=timeout)
+        return Monitor(self, party)
 
     def config(
         self: RecipeClient,
@@ -452,21 +444,14 @@ class Recipes:
             timeout=timeout,
         )
 
-    def cache(
-        self: RecipeClient,
-        key: str | bytes,
-        *,
-        prefix: bool = True,
-        max_bytes: int | None = None,
-        timeout: Timeout = DEFAULT,
-    ) -> KeyCache:
+    def cache(self: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) -> KeyCache:
         """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
         See `coord.cache`.
         """
         from coord.recipes._blocking.cache import KeyCache
 
-        return KeyCache(self, key, prefix=prefix, max_bytes=max_bytes, timeout=timeout)
+        return KeyCache(self, key, prefix=prefix, timeout=timeout)
 
     def stm(
         self: RecipeClient,

@@ -10,13 +10,13 @@ from coord._core.durations import Timeout
 from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
-from coord._core.validation import check_int
 from coord._core.waiting import Mailbox
 from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.snapshot import RangeSnapshot
 from coord.recipes._blocking._base.view import LiveView
-from coord.recipes.cache import CacheChange, CacheMirror, confirm_current
+from coord.recipes.cache import CacheChange, CacheMirror
 
 
 class KeyCache(LiveView[CacheMirror, CacheChange]):
@@ -29,11 +29,10 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
-        max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
+        UsageError: If a single key is empty.
 
     Example:
         >>> import coord
@@ -45,18 +44,9 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     """
 
     def __init__(
-        self,
-        client: RecipeClient,
-        key: str | bytes,
-        *,
-        prefix: bool = True,
-        max_bytes: int | None = None,
-        timeout: Timeout = DEFAULT,
+        self, client: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT
     ) -> None:
-        if max_bytes is not None:
-            check_int(max_bytes, "max_bytes", minimum=1)
         self._start, self._end = span(key, prefix=prefix)
-        self._max_bytes = max_bytes
         super().__init__(client, timeout, f"the cache of {as_text(to_bytes(key))!r}")
 
     @property
@@ -66,7 +56,6 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             UsageError: If the cache has not been opened.
             ClosedError: If the cache or its client is closed.
-            CacheFull: If the cache exceeded its memory limit.
             RequestRefused: If access to the keys was revoked.
         """
         return self._mirror.snapshot
@@ -76,7 +65,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         """The revision up to which the cache includes all changes.
 
         Raises:
-            ClosedError, CacheFull, RequestRefused: As for `snapshot`.
+            ClosedError, RequestRefused: As for `snapshot`.
         """
         return self._mirror.revision
 
@@ -101,7 +90,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, CacheFull, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, HistoryLost.
         """
         if self.revision < at_least:
             self.wait_for(at_least, timeout=timeout)
@@ -113,16 +102,16 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, CacheFull, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
         with self._followed().waking(Mailbox()) as news:
             while (mirror := self._mirror).revision < revision:
-                run_blocking(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
+                run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
                 if mirror.revision < revision and not news.wait(self._left(deadline)):
                     text = f"timed out waiting for {self._label} to reach revision {revision}"
                     raise WaitTimeout(text, revision=revision)
         return mirror.snapshot
 
     def _follow(self) -> CacheMirror:
-        return CacheMirror(self._client._backend, self._start, self._end, self._max_bytes)
+        return CacheMirror(self._client._backend, self._start, self._end)

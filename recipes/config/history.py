@@ -14,8 +14,8 @@ from coord._core.backend import Backend
 from coord._core.model import KeyValue
 from coord.errors import RevisionNotFound
 from coord.ops import Get
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.records import PARSE_ERRORS, none_if_invalid
 from coord.recipes._base.retry import Retrier
 from coord.recipes.config.keys import KeyRanges, changed_fields
 
@@ -83,17 +83,15 @@ def encode_entry(
     return json.dumps(facts, separators=(",", ":")).encode()
 
 
+@none_if_invalid
 def parse_entry(item: KeyValue) -> HistoryEntry | None:
     """Parse a stored history entry, or return None if it is invalid."""
-    try:
-        facts = json.loads(item.value)
-        texts, changed = facts["state"], facts["changed"]
-        if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
-            return None
-        revision = int(facts.get("found", 0)) or item.mod_revision
-        return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), dict(texts))
-    except PARSE_ERRORS:
+    facts = json.loads(item.value)
+    texts, changed = facts["state"], facts["changed"]
+    if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
         return None
+    revision = int(facts.get("found", 0)) or item.mod_revision
+    return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), dict(texts))
 
 
 def is_written_by(item: KeyValue, metadata: ChangeMetadata) -> bool:

@@ -11,6 +11,7 @@ from coord._core.keys import prefix_end, to_bytes
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.keys import ROOT, is_reserved
+from coord.recipes._base.records import none_if_invalid
 
 HISTORY_PREFIX: Final = ROOT + b"config/"
 ROLLOUT_PATH: Final = "/rollout"
@@ -45,12 +46,10 @@ class KeyRanges:
         """Return the key of a field."""
         return self.prefix + path.encode("utf-8", "surrogateescape")
 
+    @none_if_invalid
     def field_path(self, key: bytes) -> str | None:
         """Return the path of the field with this key, `ROLLOUT_PATH` for the rollout, or None for any other key."""
-        try:
-            path = key.removeprefix(self.prefix).decode()
-        except UnicodeDecodeError:
-            return None
+        path = key.removeprefix(self.prefix).decode()
         return path if path == ROLLOUT_PATH or all(path.split("/")) else None
 
     def field_texts(self, items: Iterable[KeyValue]) -> dict[str, str]:

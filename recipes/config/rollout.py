@@ -15,9 +15,9 @@ from typing import Any
 
 from coord._core.validation import check_number
 from coord.errors import ConfigConflict, UsageError
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.names import check_text, check_text_mapping
+from coord.recipes._base.records import none_if_invalid
 from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields
 
 
@@ -82,18 +82,16 @@ class Rollout:
         return json.dumps(facts, separators=(",", ":"))
 
 
+@none_if_invalid
 def parse_rollout(text: str | None) -> Rollout | None:
     """Parse a stored rollout, or return None if it is missing or invalid."""
-    try:
-        facts: Any = json.loads(text or "")
-        labels, fields = dict(facts["labels"]), dict(facts["fields"])
-        if not all(isinstance(each, str) for each in (facts["id"], *labels.values(), *fields)):
-            return None
-        if not all(all(path.split("/")) and (text is None or isinstance(text, str)) for path, text in fields.items()):
-            return None
-        return Rollout(facts["id"], check_percent(facts["percent"]), labels, fields)
-    except PARSE_ERRORS:
+    facts: Any = json.loads(text or "")
+    labels, fields = dict(facts["labels"]), dict(facts["fields"])
+    if not all(isinstance(each, str) for each in (facts["id"], *labels.values(), *fields)):
         return None
+    if not all(all(path.split("/")) and (text is None or isinstance(text, str)) for path, text in fields.items()):
+        return None
+    return Rollout(facts["id"], check_percent(facts["percent"]), labels, fields)
 
 
 def check_percent(percent: object) -> float:

@@ -15,8 +15,8 @@ from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Op, Order, Put, Txn
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.records import PARSE_ERRORS
 from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys, Cron, Interval, every_queue_of, every_runs_of
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 

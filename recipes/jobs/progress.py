@@ -34,9 +34,9 @@ from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import milliseconds, quoted
 from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.records import none_if_invalid
 from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.progress")
@@ -168,14 +168,12 @@ class ProgressKeys:
         """Return the prefix of an ended part's keys, one per run."""
         return self.ended_start + quoted("the name of a part", part) + b"/"
 
+    @none_if_invalid
     def parse(self, key: bytes) -> tuple[str, str] | None:
         """Return the part name and run ID in a key, or None for any other key."""
         start = self.live_start if key.startswith(self.live_start) else self.ended_start
-        try:
-            part, slash, run = key.removeprefix(start).decode("ascii").partition("/")
-            name = unquote(part, errors="strict")
-        except UnicodeDecodeError:
-            return None
+        part, slash, run = key.removeprefix(start).decode("ascii").partition("/")
+        name = unquote(part, errors="strict")
         return (name, run) if key.startswith(start) and slash and name and _RUN_ID.fullmatch(run) else None
 
 
@@ -221,20 +219,18 @@ def _storable(text: str) -> str:
     return text.encode(errors="replace").decode()[:MAX_TEXT_LENGTH]
 
 
+@none_if_invalid
 def parse_part(keys: ProgressKeys, item: KeyValue) -> ProgressPart | None:
     """Parse a stored key, or return None if it is not a valid part."""
     found = keys.parse(item.key)
     if found is None:
         return None
     name, run = found
-    try:
-        fields: Any = json.loads(item.value)
-        since = check_int(fields["since"], "since")
-        error = _storable(fields.get("error", ""))
-        part = ProgressPart(keys.job, name, state=PartState(fields["state"]), error=error, run=PartRun(since, run))
-        return update_part(part, fields["done"], fields.get("message", ""), fields.get("total"))
-    except PARSE_ERRORS:
-        return None
+    fields: Any = json.loads(item.value)
+    since = check_int(fields["since"], "since")
+    error = _storable(fields.get("error", ""))
+    part = ProgressPart(keys.job, name, state=PartState(fields["state"]), error=error, run=PartRun(since, run))
+    return update_part(part, fields["done"], fields.get("message", ""), fields.get("total"))
 
 
 # --- The status of a job

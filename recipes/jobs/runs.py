@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.records import PARSE_ERRORS
 
 MAX_ERROR_LENGTH: Final = 500
 

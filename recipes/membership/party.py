@@ -8,7 +8,6 @@ distinguish a member that left from one whose lease expired.
 from __future__ import annotations
 
 import json
-import re
 import secrets
 from collections.abc import Mapping
 from contextlib import closing
@@ -22,14 +21,14 @@ from coord._core.durations import Duration, Timeout
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
-from coord.errors import UsageError, WaitTimeout
+from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.ephemeral import AsyncEphemeral
-from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.ephemeral import AsyncEphemeral, check_member
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.members import ChangeKind, MemberMirror, member_changes
 from coord.recipes._base.names import check_text_mapping
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.snapshot import Pairs
 from coord.recipes._base.view import AsyncLiveView
 from coord.recipes._base.waiting import wait_limit
@@ -37,8 +36,6 @@ from coord.recipes._base.waiting import wait_limit
 C = TypeVar("C")
 
 ROOT: Final = b"coord/parties/"
-
-_ID: Final = re.compile(r"[A-Za-z0-9._~-]{1,128}")
 
 
 # --- Stored members
@@ -72,30 +69,19 @@ class PartyMember:
 
     def _encode(self) -> bytes:
         """Serialize the member."""
-        facts: dict[str, object] = {"metadata": dict(self.metadata)}
-        if self.leaving:
-            facts["leaving"] = True
-        return json.dumps(facts, separators=(",", ":"), ensure_ascii=False).encode()
+        fields = {"metadata": self.metadata}
+        return encode_json({**fields, "leaving": True} if self.leaving else fields, ensure_ascii=False)
 
 
-def new_member(
-    party: str,
-    metadata: Mapping[str, str] | None = None,
-    id: str | None = None,  # noqa: A002  # the name of the attribute
-) -> PartyMember:
+def new_member(party: str, metadata: Mapping[str, str] | None = None, id: str | None = None) -> PartyMember:  # noqa: A002
     """Create a validated member. The ID is random by default.
 
     Raises:
         UsageError: If a field cannot be stored.
     """
-    if id is not None and not (isinstance(id, str) and _ID.fullmatch(id)):
-        raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', got {id!r}")
-    made = PartyMember(party, id or secrets.token_hex(8), check_text_mapping(metadata, "metadata"))
-    try:
-        _ = made.key, made._encode()  # Check that both can be encoded.
-    except UnicodeEncodeError as error:
-        raise UsageError(f"the member cannot be stored as UTF-8: {error}") from error
-    return made
+    member = PartyMember(party, secrets.token_hex(8) if id is None else id, check_text_mapping(metadata, "metadata"))
+    check_member(member, member.id)
+    return member
 
 
 def party_prefix(party: str) -> bytes:
@@ -107,14 +93,12 @@ def party_prefix(party: str) -> bytes:
     return ROOT + quoted("the name of a party", party) + b"/"
 
 
+@none_if_invalid
 def parse_member(item: KeyValue) -> PartyMember | None:
     """Parse a stored key, or return None if it is not a valid member."""
-    try:
-        party, slash, name = item.key.removeprefix(ROOT).decode("ascii").partition("/")
-        facts: Any = json.loads(item.value)
-        found = new_member(unquote(party, errors="strict"), facts.get("metadata", {}), name)
-    except PARSE_ERRORS:
-        return None
+    party, slash, name = item.key.removeprefix(ROOT).decode("ascii").partition("/")
+    facts: Any = json.loads(item.value)
+    found = new_member(unquote(party, errors="strict"), facts.get("metadata", {}), name)
     if not slash or found.key != item.key:
         return None  # The name is quoted differently, and one member must not have two keys.
     return replace(found, revision=item.create_revision, leaving=facts.get("leaving") is True)

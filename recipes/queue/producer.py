@@ -15,15 +15,15 @@ from coord._core.backend import Backend, Session
 from coord._core.model import KeyValue
 from coord.errors import CoordError, OutcomeUnknown
 from coord.ops import Compare, Delete, Get, Op, Put, Txn, unchanged
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.receipts import Receipt, ReceiptPool
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, Turn, WaitQueue, election_rules, with_session
 from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.queue.depth import wait_for_depth
-from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, encode_json
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys
 
 EXPIRED_KEYS_PER_PUT: Final = 4
 """How many expired deduplication keys a put deletes. It adds only one, so they cannot pile up."""
@@ -187,10 +187,8 @@ class Producer:
                 await retrier.txn(Txn(then=tuple(deletions)))
 
 
+@none_if_invalid
 def _parse_dedup(stored: bytes) -> tuple[str, int] | None:
     """Return the job ID and the expiry time in a deduplication key."""
-    try:
-        fields = json.loads(stored)
-        return str(fields["job"]), int(fields["until"])
-    except PARSE_ERRORS:
-        return None
+    fields = json.loads(stored)
+    return str(fields["job"]), int(fields["until"])

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 from coord._core.model import KeyValue
@@ -37,7 +38,8 @@ class Requeuer:
         self.max_attempts = max_attempts
         self.wall_clock = wall_clock
         self._foreign_count = 0  # keys in the taken range that are not jobs
-        self._reported: set[bytes] = set()
+        name = head.keys.queue
+        self._report_foreign = cache(lambda key: logger.warning("key %r in queue %r is not a job", key, name))
 
     def requeue_op(self, entry: QueueEntry, reason: str) -> Put:
         """Return the operation that requeues a job, or marks it as dead after its last attempt."""
@@ -121,8 +123,3 @@ class Requeuer:
             moves.append(Put(keys.returned))
         # If another consumer has moved this batch, writing `returned` again would invalidate every consumer's page.
         return await self._head.write((unchanged(found.items[0].key, found.items[0]),), tuple(moves), retrier)
-
-    def _report_foreign(self, key: bytes) -> None:
-        if key not in self._reported:
-            self._reported.add(key)
-            logger.warning("key %r in queue %r is not a job", key, self.keys.queue)

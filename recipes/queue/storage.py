@@ -10,8 +10,8 @@ from coord._core.keys import prefix_end, to_bytes
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
-from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import milliseconds, quoted
+from coord.recipes._base.records import PARSE_ERRORS, encode_json, none_if_invalid
 
 DEFAULT_PRIORITY: Final = 100
 
@@ -84,23 +84,16 @@ class QueueKeys:
         names_this_job = Compare(self.task_key(task), Attribute.VALUE, Relation.EQUAL, job.encode())
         return (Delete(self.job_key(job)), Txn((names_this_job,), (Delete(self.task_key(task)),)))
 
+    @none_if_invalid
     def parse_due(self, key: bytes) -> int | None:
         """Return the due time in a delayed job's key, in Unix milliseconds; None for any other key."""
         due, dash, _ = key.removeprefix(self.delayed).partition(b"-")
-        try:
-            return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
-        except ValueError:
-            return None
+        return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
 
 
 def all_of(prefix: bytes) -> tuple[bytes, bytes]:
     """Return the start and end of the key range with this prefix."""
     return prefix, prefix_end(prefix)
-
-
-def encode_json(value: object) -> bytes:
-    """Encode a value as compact JSON."""
-    return json.dumps(value, separators=(",", ":")).encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,22 +139,18 @@ def _parse(slot: str, fields: dict[str, Any]) -> QueueEntry | None:
     return entry if job and entry.slot == slot else None
 
 
+@none_if_invalid
 def parse_ready(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
     """Parse a key in ``ready/``; return None if it is not a job."""
-    try:
-        entry = _parse(item.key.removeprefix(keys.ready).decode("ascii"), json.loads(item.value) if item.value else {})
-    except PARSE_ERRORS:
-        return None
+    entry = _parse(item.key.removeprefix(keys.ready).decode("ascii"), json.loads(item.value) if item.value else {})
     return entry and replace(entry, order=entry.order or item.create_revision)
 
 
+@none_if_invalid
 def parse_entry(value: bytes) -> tuple[QueueEntry, dict[str, Any]] | None:
     """Parse the value of a taken, delayed or dead job into its entry and all fields; return None if it is invalid."""
-    try:
-        fields = json.loads(value)
-        entry = _parse(fields["slot"], fields)
-    except PARSE_ERRORS:
-        return None
+    fields = json.loads(value)
+    entry = _parse(fields["slot"], fields)
     return None if entry is None else (entry, fields)
 
 

@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from coord._core.backend import Backend
 from coord._core.callables import is_async
@@ -21,11 +21,6 @@ from coord._core.validation import check_int
 from coord.errors import CallTimeout, CheckFailed, UsageError
 
 logger = logging.getLogger("coord.registry")
-
-CHECK_EVERY_SECONDS: Final = 10.0
-CHECK_TIMEOUT_SECONDS: Final = 5.0
-CHECK_FAILURES: Final = 3
-"""Consecutive failures that make an instance unhealthy, as in Kubernetes."""
 
 
 @dataclass(frozen=True, slots=True)

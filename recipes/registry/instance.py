@@ -7,7 +7,6 @@ is deleted, so that views can tell a deregistration from an expired lease. See l
 from __future__ import annotations
 
 import json
-import re
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -18,9 +17,10 @@ from weakref import WeakValueDictionary
 from coord._core.model import KeyValue
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.recipes._base.failures import PARSE_ERRORS
-from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.ephemeral import ID_PATTERN, check_member
+from coord.recipes._base.frozen import FrozenDict
 from coord.recipes._base.names import check_stable, check_text, check_text_mapping
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 UP: Final = "up"
@@ -28,8 +28,6 @@ UNHEALTHY: Final = "unhealthy"
 LEAVING: Final = "leaving"
 
 SERVICES_PREFIX: Final = b"coord/services/"
-
-_ID: Final = re.compile(r"[A-Za-z0-9._~-]{1,128}")
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -63,7 +61,7 @@ class Instance:
     _report: Callable[[Instance], None] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        freeze_fields(self, "metadata")
+        object.__setattr__(self, "metadata", FrozenDict(check_text_mapping(self.metadata, "metadata")))
 
     def __hash__(self) -> int:
         return hash((self.service, self.id))
@@ -97,53 +95,32 @@ class Instance:
         """Serialize the instance."""
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
-        stored: dict[str, object] = {
-            "address": self.address,
-            "metadata": dict(self.metadata),
-            "weight": self.weight,
-            "zone": self.zone,
-        }
-        if self.state != UP:
-            stored["state"] = self.state
-        return json.dumps(stored, separators=(",", ":"), ensure_ascii=False).encode()
+        stored = {"address": self.address, "metadata": self.metadata, "weight": self.weight, "zone": self.zone}
+        return encode_json(stored if self.state == UP else {**stored, "state": self.state}, ensure_ascii=False)
 
 
-def new_instance(
-    service: str,
-    address: str,
-    *,
-    metadata: Mapping[str, str] | None = None,
-    weight: int = 1,
-    zone: str = "",
-    id: str | None = None,  # noqa: A002  # the name of the field
-    state: str = UP,
-    layout: Layout = "coord",
-) -> Instance:
+def new_instance(service: str, address: str, *, layout: Layout = "coord", **options: Any) -> Instance:
     """Create a validated instance. The default ID is random, except in the Go layout, which uses the address.
 
     Raises:
         UsageError: If a field is invalid.
     """
-    check_text(service, "service")
-    check_text(address, "address")
-    if not isinstance(zone, str):
-        raise UsageError(f"zone must be a str, got {type(zone).__name__}")
-    check_text(state, "state")
-    check_int(weight, "weight", minimum=0)
-    copied = check_text_mapping(metadata, "metadata")
-    foreign = FOREIGN_LAYOUTS.get(layout)
-    if foreign is not None and (weight != 1 or zone):
-        raise UsageError(f'layout="{layout}" cannot store a weight or a zone')
-    if id is None:
-        id = secrets.token_hex(8) if foreign is None else foreign.new_id(address)  # noqa: A001  # the argument
-    elif not (isinstance(id, str) and re.fullmatch(_ID if foreign is None else foreign.id, id)):
-        allowed = "1 to 128 letters, digits, '.', '_', '~' and '-'" if foreign is None else f"the form {foreign.id}"
-        raise UsageError(f"id must have {allowed}, got {id!r}")
-    instance = Instance(service, id, address, copied, weight, zone, 0, state, layout)
-    try:
-        _ = instance.key, instance._encode()  # only to check that both can be encoded
-    except UnicodeEncodeError as error:
-        raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
+    if options.get("id") is None:
+        options["id"] = FOREIGN_LAYOUTS[layout].new_id(address) if layout in FOREIGN_LAYOUTS else secrets.token_hex(8)
+    return check_instance(Instance(service, address=address, layout=layout, **options))
+
+
+def check_instance(instance: Instance) -> Instance:
+    """Return the instance, or raise `UsageError` if a field is invalid."""
+    for name in ("service", "address", "state"):
+        check_text(getattr(instance, name), name)
+    if not isinstance(instance.zone, str):
+        raise UsageError(f"zone must be a str, got {type(instance.zone).__name__}")
+    check_int(instance.weight, "weight", minimum=0)
+    foreign = FOREIGN_LAYOUTS.get(instance.layout)
+    if foreign is not None and (instance.weight != 1 or instance.zone):
+        raise UsageError(f'layout="{instance.layout}" cannot store a weight or a zone')
+    check_member(instance, instance.id, ID_PATTERN if foreign is None else foreign.id)
     return instance
 
 
@@ -171,6 +148,7 @@ def service_prefix(service: str, layout: Layout = "coord") -> bytes:
 _parsed: Final[WeakValueDictionary[tuple[Any, ...], Instance]] = WeakValueDictionary()
 
 
+@none_if_invalid
 def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") -> Instance | None:
     """Parse a stored key, or return None if it is not a valid instance.
 
@@ -181,10 +159,7 @@ def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") 
     identity = (item.key, item.value, item.create_revision, "" if layout == "coord" else service, layout)
     found = _parsed.get(identity)
     if found is None:
-        try:
-            found = _parse(item) if layout == "coord" else _parse_foreign(item, service, layout)
-        except PARSE_ERRORS:
-            return None
+        found = _parse(item) if layout == "coord" else _parse_foreign(item, service, layout)
         if found.key != item.key:
             return None  # a differently quoted name would give one instance two keys
         found = _parsed[identity] = replace(found, revision=item.create_revision)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coord._core.coroutines import run_blocking
-from coord.errors import CacheFull, CallTimeout, ClosedError, UsageError, WaitTimeout
+from coord.errors import CallTimeout, ClosedError, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheChange
@@ -125,30 +125,10 @@ def test_age() -> None:
         assert (cache.age, cache.stale) == (21, True), "the watch has not been confirmed"
 
 
-def test_the_memory_limit() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app/a", b"x" * 500)
-    with KeyCache(client, "app/", max_bytes=1000) as cache:
-        assert cache._mirror.size == 805
-        place.server.put(b"app/a", b"y" * 100)
-        catch_up(cache)
-        assert cache._mirror.size == 405
-        place.server.put(b"app/b", b"x" * 500)
-        with pytest.raises(CacheFull, match="1210 bytes, which exceeds the limit of 1000") as caught:
-            catch_up(cache)
-        assert (caught.value.max_bytes, caught.value.keys) == (1000, 2)
-    with pytest.raises(CacheFull):
-        KeyCache(client, "app/", max_bytes=1000).__enter__()
-
-
 def test_invalid_arguments() -> None:
     client = Client(Place(), 1)
     with pytest.raises(UsageError):
         KeyCache(client, "", prefix=False)
-    for much in (0, True, "1"):
-        with pytest.raises(UsageError):
-            KeyCache(client, "app/", max_bytes=much)  # type: ignore[arg-type]  # that is the point
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/").revision  # noqa: B018  # looking is what fails
     with KeyCache(client, "") as everything:

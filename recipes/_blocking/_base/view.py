@@ -11,12 +11,12 @@ from coord._core.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.waiting import Mailbox, caller
 from coord.recipes._base.client import Background
-from coord.recipes._base.view import C, D, FollowTask, LiveViewBase, M, reopen_after_fork
+from coord.recipes._base.view import C, FollowTask, LiveViewBase, M, reopen_after_fork
 
 B = TypeVar("B", Mailbox, Mailbox)
 
 
-class Openable(LiveViewBase[M]):
+class LiveView(LiveViewBase[M], Generic[M, C]):
     """A view that is opened with ``with``, or with `open` and `close`."""
 
     _reopen = reopen_after_fork
@@ -61,10 +61,6 @@ class Openable(LiveViewBase[M]):
 
     def _consume(self, following: FollowTask[M], news: Mailbox, backend: Backend) -> None:
         """Do slow work after changes, such as writing the state file, in a second background task."""
-
-
-class LiveView(Openable[D], Generic[D, C]):
-    """A view whose changes can be iterated over."""
 
     def changes(self) -> Iterator[C]:
         """Yield the existing entries, then every change.

@@ -4,32 +4,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
 
-from coord._core.callables import check_callback
-from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout
-from coord._core.model import DEFAULT
-from coord.recipes._base.client import RecipeClient
-from coord.recipes._blocking._base.view import Openable
-from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorMirror, OnEvent
-from coord.recipes.membership.party import PartyMember, party_prefix
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.names import check_text
+from coord.recipes._blocking._base.mirror import follow
+from coord.recipes.membership.monitor import MonitorEvent, MonitorMirror
 
 
-class Monitor(Openable[MonitorMirror]):
+class Monitor(Named):
     """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
     slow consumer does not delay others, and misses only events that have been compacted.
 
-    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
-
     Args:
         party: The name of the party.
-        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
-            separate thread.
-        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
-        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -43,36 +32,10 @@ class Monitor(Openable[MonitorMirror]):
         joined a
     """
 
-    def __init__(
-        self,
-        client: RecipeClient,
-        party: str,
-        *,
-        on_event: OnEvent | None = None,
-        mass: float = 0.5,
-        timeout: Timeout = DEFAULT,
-    ) -> None:
-        party_prefix(party)  # checks the name
-        MassExpiryDetector(mass)  # checks the share
-        check_callback(on_event)
-        self._party = party
-        self._on_event = on_event
-        self._mass = mass
-        super().__init__(client, timeout, f"the monitor of {party!r}")
+    _what = "party"
 
-    @property
-    def members(self) -> tuple[PartyMember, ...]:
-        """The current members, oldest first, while the monitor is open.
-
-        Raises:
-            UsageError: If the monitor has not been opened.
-            ClosedError: If the monitor or its client is closed.
-            RequestRefused: If access to the party was revoked.
-        """
-        return self._mirror.members
-
-    def _follow(self) -> MonitorMirror:
-        return MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
+    def __init__(self, client: RecipeClient, party: str) -> None:
+        super().__init__(client, check_text(party, "the name of a party"))
 
     def changes(self) -> Iterator[MonitorEvent]:
         """Iterate over all events, beginning with the current members.
@@ -81,7 +44,4 @@ class Monitor(Openable[MonitorMirror]):
             RequestRefused: If the server denied access to the party.
             ClosedError: If the client was closed.
         """
-        with closing(MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
-            while True:
-                for event in run_blocking(follower.next(None)):
-                    yield event
+        return follow(lambda: MonitorMirror(self._client._backend, self.name))

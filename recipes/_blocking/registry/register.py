@@ -7,7 +7,7 @@ import functools
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import ClassVar, Unpack
+from typing import Any, ClassVar, Unpack
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
@@ -18,14 +18,16 @@ from coord.errors import ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.names import CallName, check_text
 from coord.recipes._blocking._base.ephemeral import Ephemeral
-from coord.recipes.registry.health import (
-    CHECK_EVERY_SECONDS,
-    CHECK_FAILURES,
-    CHECK_TIMEOUT_SECONDS,
-    HealthChecker,
-    make_check,
+from coord.recipes.registry.health import HealthChecker, make_check
+from coord.recipes.registry.instance import (
+    LEAVING,
+    UNHEALTHY,
+    UP,
+    Instance,
+    check_instance,
+    new_instance,
+    service_prefix,
 )
-from coord.recipes.registry.instance import LEAVING, UNHEALTHY, UP, Instance, new_instance, service_prefix
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.register import Address, P, R, RegisterOptions, logger
 
@@ -80,9 +82,9 @@ class Registration(Ephemeral[Instance]):
         ttl: Duration = 10,
         id: str | None = None,  # noqa: A002  # the name of the field
         check: Callable[[], object] | None = None,
-        check_every: Duration = CHECK_EVERY_SECONDS,
-        check_timeout: Duration = CHECK_TIMEOUT_SECONDS,
-        check_failures: int = CHECK_FAILURES,
+        check_every: Duration = 10.0,
+        check_timeout: Duration = 5.0,
+        check_failures: int = 3,
         layout: Layout = "coord",
         timeout: Timeout = DEFAULT,
     ) -> None:
@@ -127,20 +129,9 @@ class Registration(Ephemeral[Instance]):
             CallTimeout: If it was not stored in time; the client keeps trying.
             RequestRefused, ClosedError.
         """
-
-        def changed(known: Instance) -> Instance:
-            return new_instance(
-                known.service,
-                known.address if address is None else address,
-                metadata=known.metadata if metadata is None else metadata,
-                weight=known.weight if weight is None else weight,
-                zone=known.zone if zone is None else zone,
-                id=known.id,
-                state=known.state,
-                layout=known.layout,
-            )
-
-        return run_blocking(self._replace(changed, timeout))
+        fields = {"address": address, "metadata": metadata, "weight": weight, "zone": zone}
+        given: dict[str, Any] = {name: value for name, value in fields.items() if value is not None}
+        return run_blocking(self._replace(lambda known: check_instance(replace(known, **given)), timeout))
 
     def close(self) -> None:
         """Deregister the instance. Calling this again has no effect.
@@ -185,7 +176,7 @@ class Service:
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
     application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly. Can also be used as a context manager, which returns the registration.
+    instance is deregistered promptly.
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
@@ -217,7 +208,6 @@ class Service:
         self._service = service
         self._address = address
         self._options = options
-        self._entered: Registration | None = None
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function so that the instance is registered while it runs.
@@ -230,23 +220,9 @@ class Service:
 
         @functools.wraps(function)
         def registered(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self._registration(str(name.fill(args, kwargs))):
+            exit_on_sigterm()
+            address = self._address() if callable(self._address) else self._address
+            with Registration(self._client, str(name.fill(args, kwargs)), address, **self._options):
                 return call(function, *args, **kwargs)
 
         return registered
-
-    def _registration(self, service: str) -> Registration:
-        exit_on_sigterm()
-        address = self._address() if callable(self._address) else self._address
-        return Registration(self._client, service, address, **self._options)
-
-    def __enter__(self) -> Registration:
-        if self._entered is not None:
-            raise UsageError(f"{self._service!r} is already open")
-        self._entered = self._registration(self._service).__enter__()
-        return self._entered
-
-    def __exit__(self, *_: object) -> None:
-        entered, self._entered = self._entered, None
-        if entered is not None:
-            entered.close()

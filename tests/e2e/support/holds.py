@@ -133,12 +133,6 @@ async def party(stage: Stage) -> Guard:
 
 
 @holds
-async def monitor(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.monitor("party"))
-    return Guard(lambda: view.members, view.close, followed=True)
-
-
-@holds
 async def config(stage: Stage) -> Guard:
     await stage.do(stage.client.put("config/a", "1"))
     view = await stage.enter(stage.client.config("config/"))

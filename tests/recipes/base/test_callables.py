@@ -40,7 +40,6 @@ async def work(*_: object) -> None:
         lambda client: client.queue("x", on_lost=work),
         lambda client: client.config("x", on_change=work).__enter__(),
         lambda client: client.partitioner("x", 2, on_release=work).__enter__(),
-        lambda client: client.monitor("x", on_event=work),
         lambda client: client.barrier("x", 2, action=work),
     ],
 )

@@ -5,30 +5,28 @@ from __future__ import annotations
 import asyncio
 import itertools
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
-from coord.errors import ClosedError, PermissionDenied, UsageError, WaitTimeout
+from coord.errors import PermissionDenied, UsageError, WaitTimeout
 from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.membership.monitor import Monitor
 from coord.recipes._blocking.membership.party import Party
 from coord.recipes.membership.monitor import (
     AsyncMonitor,
-    MassExpiryDetector,
     MonitorEvent,
     MonitorEventKind,
     MonitorMirror,
 )
 from coord.recipes.membership.party import AsyncParty, new_member, parse_member, party_prefix
-from tests.recipes.registry.test_registry import Looped, Moved, client_of
+from tests.recipes.registry.test_registry import Looped, client_of
 from tests.support.direct_backend import Place
 
 JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
-VANISHED, MISSED, MASS = MonitorEventKind.VANISHED, MonitorEventKind.MISSED, MonitorEventKind.MASS_EXPIRY
+VANISHED, MISSED = MonitorEventKind.VANISHED, MonitorEventKind.MISSED
 
 
 def item(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> KeyValue:
@@ -77,9 +75,6 @@ def test_invalid_arguments() -> None:
         lambda: Party(client, "p").wait(-1),
         lambda: Party(client, "p").wait(True),
         lambda: Monitor(client, ""),
-        lambda: Monitor(client, "p", mass=0),
-        lambda: Monitor(client, "p", mass=1.5),
-        lambda: Monitor(client, "p", on_event=7),  # type: ignore[arg-type]  # that is the point
     ):
         with pytest.raises(UsageError):
             wrong()
@@ -90,10 +85,8 @@ def test_invalid_arguments() -> None:
 
 
 class Watched:
-    def __init__(self, *, share: float = 1.0, minimum: int = 3) -> None:
-        self.now = 0.0
-        backend: Any = SimpleNamespace(now=lambda: self.now)
-        self.seen = MonitorMirror(backend, "p", MassExpiryDetector(share, window=15, minimum=minimum))
+    def __init__(self) -> None:
+        self.seen = MonitorMirror(Place().client(), "p")
         self.revision = itertools.count(1)
 
     def apply(self, *events: WatchEvent) -> list[tuple[MonitorEventKind, str]]:
@@ -138,31 +131,6 @@ def test_members_of_one_client_vanish_together() -> None:
     assert watched.apply(gone("b"), gone("a")) == [(VANISHED, "a"), (VANISHED, "b")]
 
 
-def test_a_mass_expiry_is_reported_once_for_each_wave() -> None:
-    watched = Watched(share=0.5)
-    watched.replace(*(item(name, 1) for name in "abcdef"))
-    watched.apply(gone("a"))
-    watched.now = 14
-    watched.apply(gone("b"))
-    assert watched.apply(gone("c")) == [(VANISHED, "c")], "half of the members are not enough"
-    event = watched.seen.apply([gone("d")], 99)[-1]
-    assert (event.kind, event.member.id, [each.id for each in event.members]) == (MASS, "d", ["a", "b", "c", "d"])
-    assert watched.apply(gone("e")) == [(VANISHED, "e")], "this is the same wave"
-    watched.now = 60
-    assert watched.apply(gone("f")) == [(VANISHED, "f")], "one member is not enough"
-
-
-def test_members_that_leave_or_return_do_not_count_for_a_mass_expiry() -> None:
-    watched = Watched(share=0.5)
-    watched.replace(*(item(name, 1) for name in "abcd"))
-    watched.apply(gone("a"))
-    watched.apply(gone("b"))
-    watched.apply(put("a", 7))
-    watched.apply(put("d", 1, leaving=True))
-    watched.apply(gone("d"))
-    assert watched.apply(gone("c")) == [(VANISHED, "c")]
-
-
 # --- the blocking classes
 
 
@@ -197,30 +165,6 @@ def test_waiting_for_members() -> None:
     assert not client.hub.watchers
 
 
-def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    client = Moved(place, 1)
-    heard: list[tuple[MonitorEventKind, str]] = []
-
-    def hear(event: MonitorEvent) -> None:
-        heard.extend(reported([event]))
-        raise ZeroDivisionError
-
-    first = Party(client_of(place), "p").join(id="a").open()
-    with Monitor(client, "p", on_event=hear) as monitor:
-        assert heard == [(JOINED, "a")]
-        assert [each.id for each in monitor.members] == ["a"]
-        first.close()
-        client.turn.release()
-        while monitor.members:
-            pass
-        client.turn.release()
-    assert heard == [(JOINED, "a"), (LEFT, "a")]
-    assert "on_event failed" in caplog.text
-    with pytest.raises(ClosedError):
-        _ = monitor.members
-
-
 # --- the asyncio classes
 
 
@@ -228,19 +172,8 @@ def test_asyncio() -> None:
     async def program() -> None:
         place = Place()
         client = Looped(place, 1)
-        both = asyncio.Event()
-        heard: list[tuple[MonitorEventKind, str]] = []
-
-        async def hear(event: MonitorEvent) -> None:
-            heard.extend(reported([event]))
-            if heard[-1] == (LEFT, "b"):
-                both.set()
-
-        async with (
-            asyncio.timeout(10),
-            AsyncMonitor(client, "p", on_event=hear) as monitor,
-            AsyncParty(client, "p") as party,
-        ):
+        monitor = AsyncMonitor(client, "p")
+        async with asyncio.timeout(10), AsyncParty(client, "p") as party:
             async with party.join({"role": "x"}, id="a") as me:
                 assert (await me.update({"role": "y"})).metadata == {"role": "y"}
                 assert [each.id for each in await party.wait(1)] == ["a"]
@@ -250,10 +183,10 @@ def test_asyncio() -> None:
                 async for event in monitor.changes():
                     assert reported([event]) == [(JOINED, "a")]
                     break
-            second = await party.join(id="b").open()
+            second, events = await party.join(id="b").open(), monitor.changes()
+            assert reported([await anext(events)]) == [(JOINED, "b")]
             await second.close()
-            await both.wait()
-            assert heard[-2:] == [(JOINED, "b"), (LEFT, "b")]
+            assert reported([await anext(events)]) == [(LEFT, "b")]
             client.failures.append(PermissionDenied("no", code=7, text="no"))
             with pytest.raises(PermissionDenied):
                 await party.wait(1)

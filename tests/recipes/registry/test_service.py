@@ -95,17 +95,6 @@ def test_the_function_does_not_run_if_registering_fails() -> None:
         main()
 
 
-def test_as_a_context_manager() -> None:
-    client = Client()
-    service = client.service("s", address="a:1")
-    for _ in range(2):
-        with service as made:
-            assert made.instance.address == "a:1"
-            with pytest.raises(UsageError, match="already open"):
-                service.__enter__()
-        assert there(client) == []
-
-
 def test_with_asyncio() -> None:
     async def program() -> None:
         client = AsyncClient()
@@ -117,11 +106,6 @@ def test_with_asyncio() -> None:
             return x
 
         assert await main(7) == 7
-        assert there(client) == []
-        async with service as made:
-            assert made.instance.address == "a:1"
-            with pytest.raises(UsageError, match="already open"):
-                await service.__aenter__()
         assert there(client) == []
 
     asyncio.run(program())

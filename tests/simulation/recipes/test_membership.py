@@ -6,13 +6,11 @@ from tests.simulation.recipes.scenarios.membership import build
 
 
 def test_the_schedules_reach_what_is_promised() -> None:
-    vanished = masses = missed = 0
+    vanished = missed = 0
     for seed in range(300):
         scenario = build(seed)
         scenario.run()
         vanished += scenario.vanished
-        masses += scenario.masses
         missed += scenario.missed
     assert vanished > 30
-    assert masses > 10
     assert missed > 0

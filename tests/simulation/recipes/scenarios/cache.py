@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
 from coord.ops import Delete, Put, Txn
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.snapshot import RangeSnapshot
-from coord.recipes.cache import CacheChange, CacheMirror, confirm_current
+from coord.recipes.cache import CacheChange, CacheMirror
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Program, SimClient, Violation
@@ -129,7 +130,7 @@ class CacheScenario(Scenario):
         backend, mirror = client.backend, follower
         until = backend.now() + 60
         while mirror.revision < revision:
-            await confirm_current(backend, START, END, mirror, None)
+            await mirror.confirm(Retrier(backend, None))
             if mirror.revision < revision:
                 await backend.sleep(until=backend.now() + LOOK_SECONDS)
             if self._following[id(follower)].over:

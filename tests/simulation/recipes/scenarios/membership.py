@@ -8,9 +8,8 @@ The checks:
    Members that do not leave never announce it.
 4. A monitor that has read only once reports every event, once and in order, with the correct LEFT and VANISHED. One
    that had to reread reports the difference, with MISSED for members whose departure it did not see.
-5. All members reported in a mass expiry have vanished and are absent.
-6. A wait for a number of members returns once there are enough, with exactly those members.
-7. A membership that was confirmed is stored. After every fault it comes back with its latest metadata.
+5. A wait for a number of members returns once there are enough, with exactly those members.
+6. A membership that was confirmed is stored. After every fault it comes back with its latest metadata.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from coord._core.backend import Backend
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
 from coord.recipes._base.members import ChangeKind
-from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorEventKind, MonitorMirror
+from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind, MonitorMirror
 from coord.recipes.membership.party import (
     AsyncMembership,
     AsyncParty,
@@ -76,10 +75,10 @@ class Shape:
 
 
 class SimMonitor(MonitorMirror):
-    """A monitor that reports a mass expiry even for a single member, and counts how often it reads."""
+    """A monitor that counts how often it reads."""
 
     def __init__(self, backend: Backend) -> None:
-        super().__init__(backend, PARTY, MassExpiryDetector(0.5, minimum=1))
+        super().__init__(backend, PARTY)
         self.reads = 0
         self.began = 0  # the revision of its first read
 
@@ -101,7 +100,6 @@ class MembershipScenario(KeptScenario):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.vanished = 0
-        self.masses = 0
         self.missed = 0
         self._past: list[tuple[int, State]] = [(0, {})]  # visible members, and their first revision
         self._happened: list[tuple[int, MonitorEventKind, bytes]] = []
@@ -176,13 +174,12 @@ class MembershipScenario(KeptScenario):
         self._monitors.append((client, monitor))
         reported: dict[bytes, PartyMember] = {}
         heard: list[tuple[int, MonitorEventKind, bytes]] = []
-        ends: dict[bytes, MonitorEventKind] = {}
         try:
             while True:
                 revision = monitor.snapshot.revision
                 for event in await monitor.next(None):
-                    self._hear(event, reported, ends, monitor)
-                    if event.revision > monitor.began and event.kind is not MonitorEventKind.MASS_EXPIRY:
+                    self._hear(event, reported, monitor)
+                    if event.revision > monitor.began:
                         heard.append((event.revision, event.kind, event.member.key))
                 self._is_exact(monitor, reported, revision)
                 self._is_whole(monitor, heard)
@@ -242,22 +239,10 @@ class MembershipScenario(KeptScenario):
         self,
         event: MonitorEvent,
         reported: dict[bytes, PartyMember],
-        ends: dict[bytes, MonitorEventKind],
         monitor: SimMonitor,
     ) -> None:
         key = event.member.key
-        if event.kind is MonitorEventKind.MASS_EXPIRY:
-            self.masses += 1
-            wrong = [
-                each
-                for each in event.members
-                if each.key in reported or ends.get(each.key) != MonitorEventKind.VANISHED
-            ]
-            if wrong or not event.members:
-                raise Violation(f"a mass expiry tells of {wrong}, which did not vanish")
-            return
         _add(reported, event.member, event, joins=event.kind is MonitorEventKind.JOINED, goes=event.kind in GONE)
-        ends[key] = event.kind
         if event.kind is MonitorEventKind.MISSED:
             self.missed += 1
             if monitor.reads == 1:
