@@ -127,8 +127,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind
     from coord.recipes.membership.party import AsyncMembership, AsyncParty, PartyChange, PartyMember
-    from coord.recipes.queue.admin import ActiveJob
-    from coord.recipes.queue.dead import DeadJob
+    from coord.recipes.queue.admin import ActiveJob, DeadJob
     from coord.recipes.queue.delivery import PendingJob
     from coord.recipes.queue.depth import QueueDepth
     from coord.recipes.queue.gate import QueueGate

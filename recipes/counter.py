@@ -21,7 +21,8 @@ from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, with_session
+from coord.recipes._base.wait_queue import PlaceLost, with_session
+from coord.recipes._base.waiting import AcquireOptions
 
 RECEIPT_TTL: Final = 10.0
 

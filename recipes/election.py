@@ -9,10 +9,11 @@ Lost leadership is never restored silently. Only `leader_only` and `transitions`
 from __future__ import annotations
 
 import enum
+import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial, wraps
 from types import MethodType
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
@@ -23,7 +24,7 @@ from coord._core.callables import async_call, async_check_callback, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
-from coord._core.keys import as_text, prefix_end, to_bytes
+from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.signals import exit_on_sigterm
 from coord.errors import (
@@ -44,26 +45,14 @@ from coord.recipes._base.client import Background, call_deadline, client_deadlin
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, async_lost_on_close
-from coord.recipes._base.keys import is_contender
+from coord.recipes._base.keys import all_of, is_contender
 from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.owner import OwnerInfo, describe_candidate, parse_owner
-from coord.recipes._base.retry import (
-    OUTAGE_PAUSE_SECONDS,
-    Retrier,
-    grace_period_end,
-    logger,
-    retry_forever,
-    timeout_error,
-)
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    WaitQueue,
-    acquire_options,
-    election_rules,
-    with_session,
-)
+from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, retry_forever, timeout_error
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, election_rules, with_session
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 
+logger = logging.getLogger("coord.background")
 P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S")
@@ -241,9 +230,7 @@ class LeadershipTransfer:
         self._guard = guard
         self._backend = guard._backend
         self._target = to
-        start = guard.key.rpartition(b"/")[0] + b"/"
-        self._queue = Get(start, prefix_end(start), order=Order.ASCEND, target=Target.CREATE)
-        self._first = Get(start, prefix_end(start), limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
+        self._queue = Get(*all_of(guard.key.rpartition(b"/")[0] + b"/"), order=Order.ASCEND, target=Target.CREATE)
 
     async def complete(self) -> None:
         """Transfer leadership.
@@ -338,7 +325,8 @@ class LeadershipTransfer:
 
     def _request(self, target: Candidate, keys: Sequence[bytes]) -> Txn:
         compares = (*self._guard.proof, owns(target.key, target.term))
-        return Txn(compares, tuple(map(Delete, keys)), (Get(self._guard.key, keys_only=True), self._first))
+        reads = (Get(self._guard.key, keys_only=True), replace(self._queue, limit=1))
+        return Txn(compares, tuple(map(Delete, keys)), reads)
 
     def _outcome_unknown(self) -> OutcomeUnknown:
         name = self._guard.name
@@ -356,7 +344,7 @@ class Observer(Mirror[Leader | None]):
     """
 
     def __init__(self, backend: Backend, name: bytes) -> None:
-        super().__init__(backend, name + b"/", prefix_end(name + b"/"), "the candidates")
+        super().__init__(backend, *all_of(name + b"/"), "the candidates")
         self._name = name
         self._candidates: dict[bytes, Candidate] = {}
         self._reported: object = NOTHING_REPORTED
@@ -462,7 +450,8 @@ class Candidacy(WaitQueue, Generic[L]):
         elif await self._stay_leader(self._guard, until):
             report = RoleReport.STILL_LEADER
         else:
-            self._drop_guard()
+            self._stop_watching()
+            self._guard = None
             report = RoleReport.TURNED_FOLLOWER
         return RoleTransition(report, self._guard)
 
@@ -472,16 +461,13 @@ class Candidacy(WaitQueue, Generic[L]):
         resume = grace_period_end(backend, self._ttl)
         if resume <= backend.now():
             try:
-                self._guard = await with_session(
-                    backend, options, lambda session: self._campaign_with(session, options)
-                )
+                self._guard = await with_session(backend, options, partial(self._campaign_with, options=options))
+                return True
             except (CallTimeout, LockTimeout):
                 return False
             except RECOVERABLE as error:
                 logger.warning("the campaign for %r was interrupted and will resume: %s", self._rules.name, error)
                 resume = backend.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
-            else:
-                return True
         if options.wait:
             await backend.sleep(until=resume if options.deadline is None else min(resume, options.deadline))
         return False
@@ -550,14 +536,10 @@ class Candidacy(WaitQueue, Generic[L]):
         if watch is not None:
             watch.close()
 
-    def _drop_guard(self) -> None:
-        self._stop_watching()
-        self._guard = None
-
     async def leave(self) -> None:
         """Resign, or leave the queue."""
-        guard = self._guard
-        self._drop_guard()
+        guard, self._guard = self._guard, None
+        self._stop_watching()
         try:
             await self._leave_queue()
         finally:
@@ -699,8 +681,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         await self._leadership().transfer(to, timeout=timeout)
 
     def _leadership(self) -> AsyncLeadership:
-        latest = self._won_last
-        if latest is None:
+        if (latest := self._won_last) is None:
             raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
         return latest
 
@@ -856,9 +837,8 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         """Campaign and call the function until it returns with leadership intact."""
         lead = partial(self._lead, backend, value, timeout)
         while True:
-            leader = await run_async(
-                retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
-            )
+            campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
+            leader = await run_async(campaign)
             lost = True  # if it was lost before the block
             try:
                 async with leader:

@@ -348,7 +348,7 @@ ORIGINS = {
         "PartyChange": ("coord.recipes.membership.party", "PartyChange"),
         "PartyMember": ("coord.recipes.membership.party", "PartyMember"),
         "ActiveJob": ("coord.recipes.queue.admin", "ActiveJob"),
-        "DeadJob": ("coord.recipes.queue.dead", "DeadJob"),
+        "DeadJob": ("coord.recipes.queue.admin", "DeadJob"),
         "PendingJob": ("coord.recipes.queue.delivery", "PendingJob"),
         "QueueDepth": ("coord.recipes.queue.depth", "QueueDepth"),
         "QueueGate": ("coord.recipes.queue.gate", "QueueGate"),

@@ -12,7 +12,6 @@ import re
 import threading
 import warnings
 import weakref
-from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
@@ -87,9 +86,9 @@ class EphemeralBase(Generic[V]):
         """Whether it has been closed."""
         return self._closed
 
-    @abstractmethod
     def _last_value(self, value: V) -> V | None:
         """The value to write just before the key is deleted, so that watchers can tell a close from an expiry."""
+        return value
 
     def _should_store(self, value: V) -> bool:
         """Whether the key should exist while it has this value."""

@@ -122,7 +122,9 @@ class GuardBase:
     @property
     def cause(self) -> str:
         """Why ownership ended (see `LeaseLost`): "withdrawn" after a normal release, and empty while it is held."""
-        return self._loss_cause or ("withdrawn" if self._released else self._session.cause)
+        if self._loss_cause or self._released:
+            return self._loss_cause or "withdrawn"
+        return self._session.cause or ("overdue" if self._backend.now() >= self._expires_at else "")
 
     def remaining(self) -> float:
         """Return the number of seconds for which ownership is guaranteed without another renewal."""
@@ -153,6 +155,12 @@ class GuardBase:
             text = f"{self._kind.lower()} {self.name!r} may expire in {left:.2f} s, but {needed:.2f} s are required"
             raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
         return left
+
+    def _expire_at(self, until: float) -> bool:
+        """Have the client give up ownership at this time. Return False if it already has."""
+        limited = self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self)))
+        self._expires_at = until if limited else min(until, self._expires_at)
+        return limited
 
     def _loss(self) -> LeaseLost:
         text = f"{self._kind.lower()} {self.name!r} was lost: {self.cause}"

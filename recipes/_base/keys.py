@@ -11,6 +11,7 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
+from coord._core.keys import prefix_end
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.names import check_stable, check_text
@@ -32,6 +33,11 @@ def own_range(recipe: bytes, name: bytes) -> bytes:
     The name is URL-quoted, so that the keys of ``a/b`` do not fall under the prefix of ``a``.
     """
     return ROOT + recipe + b"/" + quote(name, safe="").encode()
+
+
+def all_of(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the start and end of the key range with this prefix."""
+    return prefix, prefix_end(prefix)
 
 
 def quoted(what: str, name: object) -> bytes:

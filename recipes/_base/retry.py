@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
-from coord._core.model import RangeResult, TxnResult, WatchEvent
+from coord._core.model import KeyValue, RangeResult, TxnResult, WatchEvent
 from coord.errors import (
     CallTimeout,
     Compacted,
@@ -39,6 +39,7 @@ ATTEMPT_SECONDS: Final = 5.0
 PROBE_SECONDS: Final = 1.0
 """The timeout of the extra read that explains why a wait has timed out."""
 
+READ_BATCH: Final = 100  # etcd allows 128 operations in a transaction
 RETRY_PAUSE_SECONDS: Final = 0.1
 OUTAGE_PAUSE_SECONDS: Final = 5.0
 MAX_BACKOFF_SECONDS: Final = 0.032
@@ -162,6 +163,17 @@ async def timeout_error(backend: Backend, late: CallTimeout, expired: WaitTimeou
         except TRANSIENT as error:
             root = error
     return CallTimeout(f"{expired}: {root}")
+
+
+async def read_keys(
+    send: Callable[[Txn], Awaitable[TxnResult]], keys: Sequence[bytes], revision: int = 0
+) -> dict[bytes, KeyValue]:
+    """Read any number of keys in batches, and return those that exist."""
+    found: dict[bytes, KeyValue] = {}
+    for start in range(0, len(keys), READ_BATCH):
+        result = await send(Txn(then=tuple(Get(key, revision=revision) for key in keys[start : start + READ_BATCH])))
+        found |= {item.key: item for position in range(len(result.results)) for item in result.range(position).items}
+    return found
 
 
 def grace_period_end(backend: Backend, ttl: float) -> float:

@@ -16,15 +16,14 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
-from coord._core.durations import Timeout, timeout_seconds
 from coord._core.keys import as_text, prefix_end
-from coord._core.model import DEFAULT, Joined, KeyValue, RangeResult, TxnResult
+from coord._core.model import Joined, KeyValue, RangeResult, TxnResult
 from coord._core.ops import Join
 from coord.errors import CallTimeout, ClosedError, ForkedError, HistoryLost, LeaseLost, LockTimeout
 from coord.ops import Get, Order, Target, Txn
-from coord.recipes._base.client import call_deadline
 from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_of, writers_of
 from coord.recipes._base.retry import Retrier, timeout_error
+from coord.recipes._base.waiting import AcquireOptions
 
 G = TypeVar("G")
 
@@ -35,28 +34,6 @@ class Ownership(NamedTuple):
     ticket: Ticket
     fence: int
     waited: float = 0.0
-
-
-class AcquireOptions(NamedTuple):
-    """Options for a wait.
-
-    Attributes:
-        ttl: The TTL of the lease in seconds.
-        deadline: When to give up, or None to wait forever.
-        wait: False to give up immediately if another contender is ahead.
-    """
-
-    ttl: float
-    deadline: float | None
-    wait: bool = True
-
-
-def acquire_options(backend: Backend, ttl: float, timeout: Timeout) -> AcquireOptions:
-    """Convert the timeout of a wait. DEFAULT waits forever. With 0, requests still get the client's timeout."""
-    limit = None if timeout is DEFAULT else timeout_seconds(timeout, None)
-    if limit == 0:
-        return AcquireOptions(ttl, call_deadline(backend, DEFAULT), wait=False)
-    return AcquireOptions(ttl, None if limit is None else backend.now() + limit)
 
 
 class PlaceLost(Exception):

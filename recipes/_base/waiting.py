@@ -1,4 +1,4 @@
-"""Timeouts of calls that wait for other clients without acquiring anything."""
+"""Timeouts of calls that wait for other clients."""
 
 from __future__ import annotations
 
@@ -6,12 +6,35 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple, TypeVar
 
 from coord._core.backend import Backend
-from coord._core.durations import Timeout, at_least_zero
+from coord._core.durations import Timeout, at_least_zero, timeout_seconds
+from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, WaitTimeout
+from coord.recipes._base.client import call_deadline
 from coord.recipes._base.retry import timeout_error
-from coord.recipes._base.wait_queue import acquire_options
 
 T = TypeVar("T")
+
+
+class AcquireOptions(NamedTuple):
+    """Options for a wait.
+
+    Attributes:
+        ttl: The TTL of the lease in seconds.
+        deadline: When to give up, or None to wait forever.
+        wait: False to give up immediately if another contender is ahead.
+    """
+
+    ttl: float
+    deadline: float | None
+    wait: bool = True
+
+
+def acquire_options(backend: Backend, ttl: float, timeout: Timeout) -> AcquireOptions:
+    """Convert the timeout of a wait. DEFAULT waits forever. With 0, requests still get the client's timeout."""
+    limit = None if timeout is DEFAULT else timeout_seconds(timeout, None)
+    if limit == 0:
+        return AcquireOptions(ttl, call_deadline(backend, DEFAULT), wait=False)
+    return AcquireOptions(ttl, None if limit is None else backend.now() + limit)
 
 
 class WaitLimit(NamedTuple):

@@ -21,8 +21,9 @@ from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
-from coord.recipes._base.retry import grace_period_end, logger, retry_forever
-from coord.recipes._base.wait_queue import Ownership, WaitQueue, acquire_options, election_rules
+from coord.recipes._base.retry import grace_period_end, retry_forever
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, election_rules
+from coord.recipes._base.waiting import acquire_options
 from coord.recipes._blocking._base.contended import Contended
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.election import (
@@ -40,6 +41,7 @@ from coord.recipes.election import (
     S,
     _LeaderOnlyMethod,
     as_leader,
+    logger,
     parse_candidates,
 )
 
@@ -172,8 +174,7 @@ class Election(Contended[Leadership]):
         self._leadership().transfer(to, timeout=timeout)
 
     def _leadership(self) -> Leadership:
-        latest = self._won_last
-        if latest is None:
+        if (latest := self._won_last) is None:
             raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
         return latest
 
@@ -323,9 +324,8 @@ class Election(Contended[Leadership]):
         """Campaign and call the function until it returns with leadership intact."""
         lead = partial(self._lead, backend, value, timeout)
         while True:
-            leader = run_blocking(
-                retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
-            )
+            campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
+            leader = run_blocking(campaign)
             lost = True  # if it was lost before the block
             try:
                 with leader:

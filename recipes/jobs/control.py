@@ -9,15 +9,13 @@ from dataclasses import dataclass
 
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
-from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, KeyValue
-from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.ops import Delete, Get, Op, Order, Put, Txn
+from coord.ops import Delete, Get, Op, Put, Txn
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes._base.records import PARSE_ERRORS
-from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys, Cron, Interval, every_queue_of, every_runs_of
+from coord.recipes.jobs.every import Cron, EveryKeys, Interval
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 
 
@@ -68,7 +66,7 @@ class AsyncPeriodicJob(Named):
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)
-        self._keys = ControlKeys(self._key)
+        self._keys = EveryKeys(self._key)
 
     async def status(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> PeriodicJobStatus:
         """Return the state of the job with up to `limit` runs. Malformed records are ignored.
@@ -76,10 +74,10 @@ class AsyncPeriodicJob(Named):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        request = status_request(self._key, limit)
+        keys = self._keys
+        request = Txn(then=(*keys.read_runs(limit), Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
         found = await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
-        queue = sorted(found.range(1).items, key=lambda item: item.create_revision)
+        queue = found.range(1).items
         runs = []
         for item in found.range(0).items:
             with suppress(UsageError):
@@ -120,13 +118,6 @@ class AsyncPeriodicJob(Named):
 
     async def _write(self, op: Op, timeout: Timeout) -> None:
         await run_async(self._client._backend.txn(Txn(then=(op,)), deadline=self._deadline(timeout)))
-
-
-def status_request(name: bytes, limit: int) -> Txn:
-    """Return the requests that read a job's runs, processes, pause flag, run request and schedule."""
-    runs, queue, keys = every_runs_of(name), every_queue_of(name) + b"/", ControlKeys(name)
-    ranges = (Get(runs, prefix_end(runs), limit=limit, order=Order.DESCEND), Get(queue, prefix_end(queue)))
-    return Txn(then=(*ranges, Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
 
 
 def describe_schedule(item: KeyValue | None, running_since: float | None) -> tuple[str, float | None, bool]:

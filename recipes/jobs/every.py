@@ -10,7 +10,6 @@ that or a later time. So each run starts at most once and in order, regardless o
 from __future__ import annotations
 
 import functools
-import json
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -24,23 +23,25 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from coord._core.backend import Backend, WatchTarget
-from coord._core.callables import async_check_function, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
-from coord._core.keys import prefix_end
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, LeaseLost, OutcomeUnknown, UsageError
-from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn, missing, unchanged
+from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn, missing, unchanged
 from coord.recipes._base.client import Background, Named, RecipeClient
+from coord.recipes._base.contended import async_check_guarded
 from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
-from coord.recipes._base.keys import own_range
+from coord.recipes._base.keys import all_of, own_range
 from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, check_place, election_rules
+from coord.recipes._base.wait_queue import Ownership, PlaceLost, WaitQueue, check_place, election_rules
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.jobs.runs import JobRun, new_run, parse_run
 
 logger = logging.getLogger("coord.every")
@@ -73,24 +74,23 @@ _LOOKBACK_HOURS: Final = (4, 50, 800, 12_000, 1_000_000)
 """How far back to search for the latest due time of a cron expression, in steps."""
 
 
-def every_runs_of(name: bytes) -> bytes:
-    """Return the prefix of the keys that record the runs of a periodic job."""
-    return own_range(b"every", name) + b"/runs/"
-
-
-def every_queue_of(name: bytes) -> bytes:
-    """Return the prefix of the wait queue of a periodic job."""
-    return own_range(b"every", name) + b"/line"
-
-
-class ControlKeys:
-    """The keys through which `coord.periodic_job` and the leader of a job communicate."""
+class EveryKeys:
+    """The keys of a periodic job. `coord.periodic_job` communicates with the leader through those below `control`."""
 
     def __init__(self, name: bytes) -> None:
-        self.schedule: Final = own_range(b"every", name) + b"/schedule"
-        self.control: Final = own_range(b"every", name) + b"/control/"
+        root = own_range(b"every", name)
+        self.runs: Final = root + b"/runs/"
+        self.queue: Final = root + b"/line"
+        self.schedule: Final = root + b"/schedule"
+        self.control: Final = root + b"/control/"
         self.paused: Final = self.control + b"paused"
         self.requested: Final = self.control + b"run"
+
+    def read_runs(self, limit: int) -> tuple[Get, Get]:
+        """Return the requests for the most recent runs, newest first, and for the processes, leader first."""
+        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
+        queue = Get(*all_of(self.queue + b"/"), order=Order.ASCEND, target=Target.CREATE)
+        return Get(*all_of(self.runs), limit=limit, order=Order.DESCEND), queue
 
 
 # --- Schedules
@@ -271,10 +271,8 @@ class JobRunner(Generic[G]):
         self._schedule = options.schedule
         self._wall = wall
         self._make_guard = make_guard
-        self._runs: Final = every_runs_of(options.name)
-        self._end: Final = prefix_end(self._runs)
-        self._queue: Final = WaitQueue(backend, election_rules(every_queue_of(options.name)))
-        self._keys: Final = ControlKeys(options.name)
+        self._keys: Final = EveryKeys(options.name)
+        self._runs, self._end = all_of(self._keys.runs)
         self._warned = False
 
     async def take(self, by: bytes) -> G:
@@ -283,7 +281,8 @@ class JobRunner(Generic[G]):
         Raises:
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
         """
-        return await self._queue.take(by, AcquireOptions(self._options.ttl, None), self._make_guard)
+        queue = WaitQueue(self._backend, election_rules(self._keys.queue))
+        return await queue.take(by, AcquireOptions(self._options.ttl, None), self._make_guard)
 
     async def lead(self, guard: G, by: bytes, body: RunBody[G]) -> None:
         """Run the job whenever it is due, for as long as this process leads.
@@ -293,14 +292,12 @@ class JobRunner(Generic[G]):
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         retrier = Retrier(self._backend, None, guard._session)
-        await retrier.txn(
-            Txn(guard.proof, (Put(self._keys.schedule, json.dumps(self._schedule.arguments()).encode()),))
-        )
+        await retrier.txn(Txn(guard.proof, (Put(self._keys.schedule, encode_json(self._schedule.arguments())),)))
         recent = await self._recent(retrier)
         # Before the very first run, no run counts as missed.
         first = self._schedule.current(int(self._wall() * 1000))
         while True:
-            control = await retrier.read(Get(self._keys.control, prefix_end(self._keys.control)))
+            control = await retrier.read(Get(*all_of(self._keys.control)))
             flags = {item.key: item for item in control.items}
             request = flags.get(self._keys.requested)
             wall = int(self._wall() * 1000)
@@ -332,16 +329,15 @@ class JobRunner(Generic[G]):
     async def _sleep(self, guard: G, milliseconds: float, revision: int) -> None:
         """Sleep, but wake up if the job is paused, resumed or triggered after `revision`."""
         until = self._backend.now() + min(milliseconds / 1000, CLOCK_CHECK_SECONDS)
-        target = WatchTarget(self._keys.control, prefix_end(self._keys.control))
+        target = WatchTarget(*all_of(self._keys.control))
         with suppress(CallTimeout):
             await Retrier(self._backend, until, guard._session).watch([target], revision + 1, lambda _: True)
 
     def _warn_ahead(self, milliseconds: int) -> None:
         if not self._warned:
             self._warned = True
-            name = self._options.name.decode("utf-8", "backslashreplace")
             text = "the latest run of %r is %.0f s ahead of this machine's clock; the job will not run until then"
-            logger.warning(text, name, milliseconds / 1000)
+            logger.warning(text, as_text(self._options.name), milliseconds / 1000)
 
     async def _recent(self, retrier: Retrier) -> list[int]:
         """Return the due times of the stored runs, newest first."""
@@ -364,13 +360,9 @@ class JobRunner(Generic[G]):
             allowed, writes = unchanged(request.key, request), (*writes, Delete(request.key))
         if len(recent) >= self._options.keep:
             writes += (Delete(self._runs, self._key(recent[self._options.keep - 1]) + b"\0"),)
-        answer = await retrier.txn(
-            Txn(
-                compares=(*guard.proof, allowed, Compare(key, Attribute.CREATE, Relation.EQUAL, 0, self._end)),
-                then=writes,
-                otherwise=(Get(guard.key, keys_only=True), Get(key)),
-            )
-        )
+        is_latest = Compare(key, Attribute.CREATE, Relation.EQUAL, 0, self._end)
+        reads = (Get(guard.key, keys_only=True), Get(key))
+        answer = await retrier.txn(Txn((*guard.proof, allowed, is_latest), writes, reads))
         if answer.succeeded:
             return mine
         check_place(answer, guard.fence)
@@ -389,27 +381,6 @@ class JobRunner(Generic[G]):
             raise guard._loss() from unknown
         if not answer.succeeded:
             check_place(answer, guard.fence)
-
-    async def latest(self, limit: int, deadline: float | None) -> list[JobRun]:
-        """Return the most recent runs, newest first.
-
-        Raises:
-            UsageError: If the keys contain other data.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
-        """
-        prefix = every_queue_of(self._options.name) + b"/"
-        runs = Get(self._runs, self._end, limit=limit, order=Order.DESCEND)
-        request = Txn(then=(runs, Get(prefix, prefix_end(prefix), keys_only=True)))
-        seen = await self._backend.txn(request, deadline=deadline)
-        return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
-
-    async def reset(self, deadline: float | None) -> None:
-        """Delete all stored runs.
-
-        Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
-        """
-        await self._backend.txn(Txn(then=(Delete(self._runs, self._end),)), deadline=deadline)
 
 
 # --- The job
@@ -464,8 +435,7 @@ class AsyncEvery(Named):
     ) -> None:
         super().__init__(client, name)
         if name_fields(name):
-            text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
-            raise UsageError(text)
+            raise UsageError(f"the name {name!r} refers to arguments, but a periodic job is called without arguments")
         check_int(keep, "keep", minimum=1, maximum=MAX_KEPT_RUNS)
         late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
         schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
@@ -485,7 +455,7 @@ class AsyncEvery(Named):
             UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
         """
-        self._check(function)
+        async_check_guarded(function, self._guard)
         job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
         job.outlasts_close = True
         return job
@@ -498,7 +468,7 @@ class AsyncEvery(Named):
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
-        self._check(function)
+        async_check_guarded(function, self._guard)
         exit_on_sigterm()
         await run_async(self._program(self._client._backend, function))
 
@@ -518,8 +488,9 @@ class AsyncEvery(Named):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        return await run_async(self._job(self._client._backend).latest(limit, self._deadline(timeout)))
+        request = Txn(then=EveryKeys(self._key).read_runs(limit))
+        seen = await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+        return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
@@ -527,16 +498,13 @@ class AsyncEvery(Named):
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        await run_async(self._job(self._client._backend).reset(self._deadline(timeout)))
-
-    def _check(self, function: Callable[..., Any]) -> None:
-        async_check_function(function)
-        if self._guard is not None and self._guard not in parameters(function):
-            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
+        request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
+        await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
 
     @async_as_coroutine
     async def _program(self, backend: Backend, function: Callable[..., Awaitable[object]]) -> None:
-        job, by = self._job(backend), describe_caller(self._client)
+        job = JobRunner(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
+        by = describe_caller(self._client)
 
         @async_as_coroutine
         async def body(held: AsyncGuard, run: JobRun) -> JobRun:
@@ -559,15 +527,12 @@ class AsyncEvery(Named):
         while True:
             await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
-    def _job(self, backend: Backend) -> JobRunner[AsyncGuard]:
-        return JobRunner(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
-
 
 class AsyncScheduledFunction(Generic[P, R]):
     """A function with a schedule. Calling it directly runs it immediately in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:
-        schedule._check(function)
+        async_check_guarded(function, schedule._guard)
         self.schedule = schedule
         self._function = function
         functools.update_wrapper(self, function)

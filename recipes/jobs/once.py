@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
-from coord._core.backend import Backend, Session
+from coord._core.backend import Backend
 from coord._core.callables import async_call, async_check_callback, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
@@ -27,21 +27,13 @@ from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning, CoordError, LeaseLost, OnceFailed, UsageError
 from coord.ops import Delete, Get, Put, Txn, unchanged
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.contended import AsyncGuarded
+from coord.recipes._base.contended import AsyncGuarded, take_and_prepare
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    PlaceLost,
-    WaitQueue,
-    acquire_options,
-    check_place,
-    election_rules,
-    with_session,
-)
+from coord.recipes._base.wait_queue import Ownership, PlaceLost, WaitQueue, check_place, election_rules
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.runs import JobRun, RunOutcome, new_run, parse_run
 from coord.recipes.jobs.skipping import enter_or_skip
 
@@ -80,18 +72,9 @@ class OnceJob(Generic[G]):
         seen = (await Retrier(self._backend, options.deadline).read(Get(self._state))).first
         if seen is not None and parse_run(seen).outcome is not RunOutcome.RUNNING:
             self._next_attempt(seen)
-
-        async def attempt(session: Session) -> tuple[G, JobRun]:
-            guard = await self._queue.take_with(session, by, options, self._make_guard)
-            try:
-                run = await self._begin(guard, by, Retrier(self._backend, options.deadline, session), seen)
-                session.check()
-            except BaseException:
-                await guard._release()
-                raise
-            return guard, run
-
-        return await with_session(self._backend, options, attempt, self._name)
+        return await take_and_prepare(
+            self._queue, by, options, self._make_guard, functools.partial(self._begin, by, seen)
+        )
 
     def _next_attempt(self, stored: KeyValue | None) -> int:
         """Return the number of the next attempt, or raise `AlreadyDone` or `OnceFailed` if none is allowed."""
@@ -107,18 +90,20 @@ class OnceJob(Generic[G]):
             raise OnceFailed(text, name=name, attempts=run.attempts, error=run.error)
         return run.attempts + 1
 
-    async def _begin(self, guard: G, by: bytes, retrier: Retrier, seen: KeyValue | None) -> JobRun:
+    async def _begin(self, by: bytes, seen: KeyValue | None, guard: G, retrier: Retrier) -> JobRun:
         while True:
             run = new_run(guard, by, self._wall(), self._next_attempt(seen))
             compares = (*guard.proof, unchanged(self._state, seen))
             reads = (Get(guard.key, keys_only=True), Get(self._state))
             result = await retrier.txn(Txn(compares, (Put(self._state, run._encode()),), reads))
             if result.succeeded:
-                return run
+                break
             check_place(result, guard.fence)
             seen = result.range(1).first
             if seen is not None and (run := parse_run(seen)).fence == guard.fence:
-                return run  # an earlier attempt was applied, and its response was lost
+                break  # an earlier attempt was applied, and its response was lost
+        guard._session.check()
+        return run
 
     async def record(self, guard: G, run: JobRun) -> None:
         """Record the end of a run, retrying for as long as the lease is valid.
@@ -142,17 +127,13 @@ class OnceJob(Generic[G]):
     async def reset(self, by: bytes, options: AcquireOptions) -> None:
         """Wait for ownership and delete the recorded state."""
 
-        async def attempt(session: Session) -> None:
-            guard = await self._queue.take_with(session, by, options, self._make_guard)
-            try:
-                request = Txn(guard.proof, (Delete(self._state),), (Get(self._state),))
-                result, _ = await Retrier(self._backend, options.deadline, session).resolve(request)
-                if not result.succeeded and result.range(0).items:
-                    raise PlaceLost
-            finally:
-                await guard._release()
+        async def delete(guard: G, retrier: Retrier) -> None:
+            result, _ = await retrier.resolve(Txn(guard.proof, (Delete(self._state),), (Get(self._state),)))
+            if not result.succeeded and result.range(0).items:
+                raise PlaceLost
 
-        await with_session(self._backend, options, attempt, self._name)
+        guard, _ = await take_and_prepare(self._queue, by, options, self._make_guard, delete)
+        await guard._release()
 
 
 class OnceGuardBase(GuardBase):

@@ -26,7 +26,7 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, cast
 
-from coord._core.backend import Backend, Declared, Ticket
+from coord._core.backend import Backend, Declared
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
@@ -56,7 +56,7 @@ _MAX_DELETIONS: Final = 100  # per transaction; etcd rejects more than 128 opera
 S = TypeVar("S")
 Owned = Mapping[int, "ShardBase"]
 ReleaseCallback = Callable[[Sequence[Any]], Awaitable[object]]
-GuardMaker = Callable[[Backend, int, Ownership], "ShardBase"]
+GuardMaker = Callable[[Backend, str, Ownership], "ShardBase"]
 BackgroundRunner = Callable[[Callable[[Backend], Coroutine[Any, Any, None]]], object]
 
 
@@ -115,23 +115,6 @@ class GroupKeys:
         self.all_shards = self.start + b"shards/"
         self.shards = b"%s%d/" % (self.all_shards, count)
 
-    def member(self, name: str) -> bytes:
-        """Return the key of a member."""
-        return self.members + name.encode()
-
-    def shard(self, number: int) -> bytes:
-        """Return the prefix of a shard's owner key, without the trailing slash."""
-        return b"%s%d" % (self.shards, number)
-
-    def shard_of(self, key: bytes) -> int | None:
-        """Return the shard for an owner key, or None for any other key."""
-        if not key.startswith(self.shards):
-            return None
-        number, _, place = key.removeprefix(self.shards).partition(b"/")
-        if not number.isdigit() or len(number) > 9 or not looks_like_place(place):
-            return None
-        return int(number)
-
 
 class GroupMirror(DiffMirror[Any]):
     """Members and owners, kept up to date from events.
@@ -160,40 +143,33 @@ class GroupMirror(DiffMirror[Any]):
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[bytes]:
         """Replace the whole state with the keys at `revision`, and return those keys."""
         self.members, self.owners, self.others = {}, {}, {}
-        self.revision = revision
-        return [self._put(item) for item in items]
+        return self.apply([WatchEvent(EventKind.PUT, item) for item in items], revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[bytes]:
         """Apply the events of one revision, and return the changed keys."""
         self.revision = revision
-        return [
-            self._put(event.item) if event.kind is EventKind.PUT else self._delete(event.item.key) for event in events
-        ]
+        return [self._record(event.item, event.kind is EventKind.PUT) for event in events]
 
-    def _put(self, item: KeyValue) -> bytes:
-        shard = self.keys.shard_of(item.key)
-        if shard is not None:
-            self.owners[shard] = item
-        elif item.key.startswith(self.keys.all_shards) and not item.key.startswith(self.keys.shards):
-            count = item.key.removeprefix(self.keys.all_shards).partition(b"/")[0]
-            self.others[item.key] = int(count) if count.isdigit() else 0
-        elif item.key.startswith(self.keys.members) and item.value.isdigit():
-            self.members[self._member(item.key)] = int(item.value)
-        return item.key
-
-    def _delete(self, key: bytes) -> bytes:
-        shard = self.keys.shard_of(key)
-        if shard is not None:
-            if shard in self.owners and self.owners[shard].key == key:
-                del self.owners[shard]
-        elif key in self.others:
-            del self.others[key]
-        elif key.startswith(self.keys.members):
-            self.members.pop(self._member(key), None)
+    def _record(self, item: KeyValue, exists: bool) -> bytes:
+        keys, key = self.keys, item.key
+        if key.startswith(keys.shards):
+            number, _, place = key.removeprefix(keys.shards).partition(b"/")
+            if number.isdigit() and len(number) < 10 and looks_like_place(place):
+                if exists:
+                    self.owners[int(number)] = item
+                elif self.owners.get(int(number), item).key == key:
+                    self.owners.pop(int(number), None)
+        elif key.startswith(keys.all_shards):
+            count = key.removeprefix(keys.all_shards).partition(b"/")[0]
+            self.others[key] = int(count) if count.isdigit() else 0
+            if not exists:
+                del self.others[key]
+        elif key.startswith(keys.members):
+            member = key.removeprefix(keys.members).decode("utf-8", "replace")
+            self.members.pop(member, None)
+            if exists and item.value.isdigit():
+                self.members[member] = int(item.value)
         return key
-
-    def _member(self, key: bytes) -> str:
-        return key.removeprefix(self.keys.members).decode("utf-8", "replace")
 
 
 # --- Guards of shards
@@ -206,26 +182,10 @@ class ShardBase(GuardBase):
     _loss_type: ClassVar[type[LeaseLost]] = ShardLost
     _release_ends_block: ClassVar[bool] = True
 
-    def __init__(
-        self,
-        backend: Backend,
-        name: str,
-        number: int,
-        ownership: Ownership,
-        on_lost: Callable[[Any], object] | None = None,
-    ) -> None:
-        self.number = number
-        super().__init__(backend, f"{name}/{number}", ownership, on_lost)
-
-    def _release_by(self, deadline: float) -> None:
-        """Schedule the shard to be released no later than this time."""
-        self._expires_at = min(self._expires_at, deadline)
-        self._backend.limit(self._ticket, self._expires_at, partial(_key_is_gone, weakref.ref(self)))
-
     @property
-    def _ticket(self) -> Ticket:
-        """Return the owner's key and its session."""
-        return self._ownership.ticket
+    def number(self) -> int:
+        """The shard number, starting at 0."""
+        return int(self.name.rpartition("/")[2])
 
     def _retire(self) -> bool:
         """End ownership locally, before the key is deleted. Return False if it had already ended."""
@@ -235,22 +195,12 @@ class ShardBase(GuardBase):
 
 
 class AsyncShard(ShardBase, AsyncGuard):
-    """A shard that this member owns. It has the same methods as a lock's guard.
-
-    Attributes:
-        number: The shard number, starting at 0.
-    """
-
-
-def _key_is_gone(reference: weakref.ref[ShardBase]) -> None:
-    shard = reference()
-    if shard is not None:
-        shard._mark_lost()
+    """A shard that this member owns. It has the same methods as a lock's guard."""
 
 
 async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
     """Release shards, first in this process and then in the store."""
-    tickets = [shard._ticket for shard in shards if shard._retire()]
+    tickets = [shard._ownership.ticket for shard in shards if shard._retire()]
     for first in range(0, len(tickets), _MAX_DELETIONS):
         await backend.withdraw(*tickets[first : first + _MAX_DELETIONS])
 
@@ -313,6 +263,7 @@ class Share(GroupMirror):
         self._on_release = on_release
         self._run_in_background = run_in_background
         self.name = options.member
+        self._member_key = self.keys.members + self.name.encode()
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
@@ -351,8 +302,7 @@ class Share(GroupMirror):
                 before = self.snapshot
                 await self._wait_for_events(deadline)
                 await self._rebalance(deadline, CLAIM_SECONDS)
-                changes = self.diff(before, self.snapshot)
-                if changes:
+                if changes := self.diff(before, self.snapshot):
                     return changes
         except BaseException as error:
             late = isinstance(error, CallTimeout) and deadline is not None and self._backend.now() >= deadline
@@ -363,7 +313,7 @@ class Share(GroupMirror):
     async def _join(self, deadline: float | None) -> None:
         await self.read(deadline)
         value = b"%d" % self._options.shards
-        self._declared = self._backend.declare(self.keys.member(self.name), value, ttl=self._options.ttl, owner=self)
+        self._declared = self._backend.declare(self._member_key, value, ttl=self._options.ttl, owner=self)
         await self._declared.settled(deadline=deadline)
         await self.read(deadline)
         await self._rebalance(deadline, inf)
@@ -448,12 +398,11 @@ class Share(GroupMirror):
         """Take ownership of a shard if it has no owner."""
         backend, keys = self._backend, self.keys
         session = await backend.session(self._options.ttl, deadline=until)
-        prefix = keys.shard(number)
-        ticket = backend.ticket(session, prefix)
+        prefix = b"%s%d" % (keys.shards, number)
         call = Waiter()
-        backend.hold(ticket, call)
+        ticket = backend.ticket(session, prefix, holder=call)
         no_owner = Compare(prefix + b"/", Attribute.CREATE, Relation.EQUAL, 0, prefix + b"0")
-        is_member = Compare(keys.member(self.name), Attribute.CREATE, Relation.GREATER, 0)
+        is_member = Compare(self._member_key, Attribute.CREATE, Relation.GREATER, 0)
         no_others = (
             Compare(keys.all_shards, Attribute.CREATE, Relation.EQUAL, 0, keys.shards),
             Compare(prefix_end(keys.shards), Attribute.CREATE, Relation.EQUAL, 0, prefix_end(keys.all_shards)),
@@ -464,19 +413,24 @@ class Share(GroupMirror):
             if not answer.succeeded:
                 await backend.withdraw(ticket)
                 return
-            shard = self._make_guard(backend, number, Ownership(ticket, answer.header.revision))
+            shard = self._make_guard(
+                backend, f"{self._options.name}/{number}", Ownership(ticket, answer.header.revision)
+            )
             backend.hold(ticket, shard)
         except BaseException:
             await backend.withdraw(ticket)
             raise
         self._held[number] = shard
 
-    async def _release(self, shards: Sequence[ShardBase]) -> None:
+    def _start_release(self, shards: Sequence[ShardBase]) -> None:
+        """Stop reporting the shards as owned, and start their grace period."""
         deadline = self._backend.now() + self._options.grace
         for shard in shards:
-            del self._held[shard.number]
-            self._releasing[shard.number] = shard
-            shard._release_by(deadline)
+            self._releasing[shard.number] = self._held.pop(shard.number)
+            shard._expire_at(deadline)
+
+    async def _release(self, shards: Sequence[ShardBase]) -> None:
+        self._start_release(shards)
         if self._on_release is None:
             await release_shards(self._backend, shards)
             return
@@ -499,10 +453,7 @@ class Share(GroupMirror):
         """Leave the group and release all shards. Calling this again has no effect."""
         declared, self._declared = self._declared, None
         self.close()
-        shards, self._held = [shard for shard in self._held.values() if shard.state not in ENDED], {}
-        deadline = self._backend.now() + self._options.grace
-        for shard in shards:
-            shard._release_by(deadline)
+        self._start_release(shards := list(self.snapshot.values()))
         try:
             if declared is not None:
                 # This must come first, or the released shards would be assigned to this member again.
@@ -576,14 +527,13 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
 
     def _follow(self) -> Share:
         # This must not refer to `self`: the background task would keep it alive.
-        client, name, label = self._client, self.name, self._label
+        client, label = self._client, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
         async_check_callback(on_release)
 
         def on_lost(_shard: object) -> None:
             """Wake up `changes`."""
-            following = getattr(reference(), "_following", None)
-            if following is not None:
+            if (following := getattr(reference(), "_following", None)) is not None:
                 following.notify()
 
         @async_as_coroutine
@@ -593,7 +543,7 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
         return Share(
             client._backend,
             self._options,
-            lambda backend, number, ownership: AsyncShard(backend, name, number, ownership, on_lost),
+            partial(AsyncShard, on_lost=on_lost),
             None if on_release is None else release,
             lambda coroutine: client._background(coroutine, name=f"release {label}"),
         )

@@ -21,22 +21,22 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
-from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_int, check_number
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
-from coord.recipes._base.keys import milliseconds, quoted
+from coord.recipes._base.keys import all_of, milliseconds, quoted
 from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.records import none_if_invalid
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.progress")
@@ -73,23 +73,14 @@ class PartState(enum.Enum):
     """
 
     RUNNING = "running"
-    FINISHED = "finished"
     FAILED = "failed"
     VANISHED = "vanished"
     MISSED = "missed"
+    FINISHED = "finished"
 
 
 ENDED: Final = (PartState.FINISHED, PartState.FAILED)
 """The final states that a worker can set."""
-
-_STATE_PRECEDENCE: Final = (
-    PartState.RUNNING,
-    PartState.FAILED,
-    PartState.VANISHED,
-    PartState.MISSED,
-    PartState.FINISHED,
-)
-"""A job's state is the first of these that any of its parts is in."""
 
 
 class PartRun(NamedTuple):
@@ -126,12 +117,15 @@ class ProgressPart:
     @property
     def key(self) -> bytes:
         """The key of the part while it is running, attached to the worker's lease."""
-        return ProgressKeys(self.job).live_prefix(self.name) + self.run.id.encode()
+        return self._key_below(ProgressKeys(self.job).live_start)
 
     @property
     def ended_key(self) -> bytes:
         """The key of the part after it has ended."""
-        return ProgressKeys(self.job).ended_prefix(self.name) + self.run.id.encode()
+        return self._key_below(ProgressKeys(self.job).ended_start)
+
+    def _key_below(self, prefix: bytes) -> bytes:
+        return prefix + quoted("the name of a part", self.name) + b"/" + self.run.id.encode()
 
     def _encode(self) -> bytes:
         """Serialize the part."""
@@ -139,7 +133,7 @@ class ProgressPart:
         if self.total is not None:
             fields["total"] = self.total
         fields |= {name: text for name, text in (("message", self.message), ("error", self.error)) if text}
-        return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+        return encode_json(fields, ensure_ascii=False)
 
 
 class ProgressKeys:
@@ -148,7 +142,6 @@ class ProgressKeys:
     Attributes:
         job: Name of the job, as passed by the user.
         start: First key of the job.
-        end: End of the range of its keys.
         live_start: Prefix of the running parts.
         ended_start: Prefix of the ended parts.
     """
@@ -156,17 +149,8 @@ class ProgressKeys:
     def __init__(self, job: str) -> None:
         self.job: Final = job
         self.start: Final = ROOT + quoted("the name of a job", job) + b"/"
-        self.end: Final = prefix_end(self.start)
         self.live_start: Final = self.start + b"live/"
         self.ended_start: Final = self.start + b"ended/"
-
-    def live_prefix(self, part: str) -> bytes:
-        """Return the prefix of a running part's keys, one per run."""
-        return self.live_start + quoted("the name of a part", part) + b"/"
-
-    def ended_prefix(self, part: str) -> bytes:
-        """Return the prefix of an ended part's keys, one per run."""
-        return self.ended_start + quoted("the name of a part", part) + b"/"
 
     @none_if_invalid
     def parse(self, key: bytes) -> tuple[str, str] | None:
@@ -189,11 +173,6 @@ def new_part(job: str, name: str | None, total: float | None) -> ProgressPart:
     return part
 
 
-def start_part(part: ProgressPart, revision: int) -> ProgressPart:
-    """Return the part with its run starting at `revision`."""
-    return replace(part, run=PartRun(revision, part.run.id))
-
-
 def update_part(part: ProgressPart, done: float, message: str | None, total: float | None) -> ProgressPart:
     """Return the part with a report applied. A message or total of None keeps the previous one.
 
@@ -207,11 +186,6 @@ def update_part(part: ProgressPart, done: float, message: str | None, total: flo
     if not isinstance(text, str):
         raise UsageError(f"message must be a str, got {message!r}")
     return replace(part, done=done, message=_storable(text), total=part.total if total is None else total)
-
-
-def end_part(part: ProgressPart, state: PartState, error: str = "") -> ProgressPart:
-    """Return the part in its final state."""
-    return replace(part, state=state, error=_storable(error))
 
 
 def _storable(text: str) -> str:
@@ -278,7 +252,7 @@ class ProgressStatus:
         None if there are no parts.
         """
         states = {part.state for part in self.parts}
-        return next((state for state in _STATE_PRECEDENCE if state in states), None)
+        return next((state for state in PartState if state in states), None)  # in order of definition
 
     @property
     def message(self) -> str:
@@ -295,10 +269,10 @@ class StatusMirror(Mirror[ProgressStatus]):
     """Computes the status of a job from its keys and their events."""
 
     def __init__(self, backend: Backend, keys: ProgressKeys) -> None:
-        super().__init__(backend, keys.start, keys.end, f"the progress of {keys.job!r}")
+        super().__init__(backend, *all_of(keys.start), f"the progress of {keys.job!r}")
         self._keys = keys
         self._parts: dict[str, ProgressPart] = {}  # the latest run of each part, by name
-        self._reported: set[bytes] = set()  # keys that are not parts
+        self._warn_once = cache(logger.warning)
         self.status = ProgressStatus(keys.job, (), 0)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[ProgressStatus]:
@@ -311,22 +285,18 @@ class StatusMirror(Mirror[ProgressStatus]):
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ProgressStatus]:
         """Apply the events of one revision, and return the status if it changed."""
-        events = list(events)
         # A running part is deleted in the same revision that records its outcome. Process the outcome first.
-        for event in events:
+        for event in sorted(events, key=lambda event: event.kind is EventKind.DELETE):
             if event.kind is EventKind.PUT:
                 self._update(event.item)
-        for event in events:
-            if event.kind is EventKind.DELETE and event.item.key.startswith(self._keys.live_start):
+            elif event.item.key.startswith(self._keys.live_start):
                 self._mark_vanished(event.item.key)
         return self._changed_status(revision)
 
     def _update(self, item: KeyValue) -> ProgressPart | None:
         part = parse_part(self._keys, item)
         if part is None:
-            if item.key not in self._reported:
-                self._reported.add(item.key)
-                logger.warning("ignoring the key %r among the parts of a job: it is not a part", item.key)
+            self._warn_once("ignoring the key %r among the parts of a job: it is not a part", item.key)
             return None
         known = self._parts.get(part.name)
         # Ignore reports from a worker whose part another worker has restarted, and those that arrive after their run
@@ -357,14 +327,14 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
     retrier = Retrier(client._backend, client_deadline(client, timeout))
-    get_oldest = Get(END_TIMES, prefix_end(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
+    get_oldest = Get(*all_of(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
     found = await retrier.read(get_oldest)
     until = END_TIMES + b"%016x" % milliseconds(now - KEEP_ENDED_SECONDS)
     # The value names the key to delete. Another application may have written it, so delete only progress keys.
     old = [item for item in found.items if item.key < until and item.value.startswith(ROOT)]
     if old:
         await retrier.txn(Txn(then=tuple(Delete(key) for item in old for key in (item.key, item.value))))
-    return start_part(part, found.header.revision)
+    return replace(part, run=PartRun(found.header.revision, part.run.id))
 
 
 class AsyncReporter(EphemeralBase[ProgressPart]):
@@ -422,16 +392,13 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         """
         await self._finish(PartState.FAILED, error, timeout)
 
-    def _last_value(self, value: ProgressPart) -> ProgressPart:
-        return value
-
     async def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
         with self._lock:
             if self._closed:
                 return
             self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
-            part = self._value = end_part(self._value, state, error)
+            part = self._value = replace(self._value, state=state, error=_storable(error))
         last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:

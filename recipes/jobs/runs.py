@@ -12,7 +12,7 @@ from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.owner import OwnerInfo, parse_owner
-from coord.recipes._base.records import PARSE_ERRORS
+from coord.recipes._base.records import PARSE_ERRORS, encode_json
 
 MAX_ERROR_LENGTH: Final = 500
 
@@ -61,7 +61,7 @@ class JobRun:
         fields |= {name: value for name, value in optional.items() if value}
         if self.result is not None:
             fields["result"] = self.result
-        return json.dumps(fields, separators=(",", ":"), allow_nan=False).encode()
+        return encode_json(fields, allow_nan=False)
 
     def _done(self, ended: float, result: Any) -> JobRun:
         return replace(self, outcome=RunOutcome.DONE, ended=ended, result=result)

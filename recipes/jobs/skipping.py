@@ -19,7 +19,7 @@ from coord.errors import AlreadyRunning, CallTimeout, Compacted, LockTimeout
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, acquire_options
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 
 G = TypeVar("G")
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 
-from coord._core.backend import Backend, Session, WatchTarget
+from coord._core.backend import Backend, WatchTarget
 from coord._core.callables import async_call, async_check_callback, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Duration, Timeout, seconds
@@ -22,20 +22,13 @@ from coord._core.model import DEFAULT, LONGEST_TTL
 from coord.errors import AlreadyDone, AlreadyRunning, LeaseLost, LeaseNotFound, LockTimeout, SpaceExceeded, UsageError
 from coord.ops import Get, Put, Txn
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.contended import AsyncGuarded
+from coord.recipes._base.contended import AsyncGuarded, take_and_prepare
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    WaitQueue,
-    acquire_options,
-    check_place,
-    lock_rules,
-    with_session,
-)
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, check_place, lock_rules
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.skipping import already_running, enter_or_skip
 
 P = ParamSpec("P")
@@ -61,27 +54,18 @@ class UniqueRuns(Generic[G]):
             LockTimeout: If the deadline passed, or if the call does not wait and a run is in progress.
             AlreadyDone: If the call does not wait and the period has not ended.
         """
-
-        async def attempt(session: Session) -> G:
-            retrier = Retrier(self._backend, options.deadline, session)
-            if not options.wait and (await retrier.read(Get(self._done, keys_only=True))).items:
-                raise self._already_done()  # first, because callers that wait for the next period occupy the queue
-            guard = await self._queue.take_with(session, by, options, self._make_guard)
-            try:
-                await self._wait_for_next_period(guard, retrier, wait=options.wait)
-                session.check()
-            except BaseException:
-                await guard._release()
-                raise
-            return guard
-
-        return await with_session(self._backend, options, attempt, self._name)
+        # This comes first, because callers that wait for the next period occupy the queue.
+        if not options.wait and (await Retrier(self._backend, options.deadline).read(Get(self._done))).items:
+            raise self._already_done()
+        prepare = functools.partial(self._wait_for_next_period, wait=options.wait)
+        return (await take_and_prepare(self._queue, by, options, self._make_guard, prepare))[0]
 
     async def _wait_for_next_period(self, guard: G, retrier: Retrier, *, wait: bool) -> None:
         while True:
             seen = await retrier.txn(Txn(then=(Get(guard.key, keys_only=True), Get(self._done, keys_only=True))))
             check_place(seen, guard.fence)
             if not seen.range(1).items:
+                guard._session.check()
                 return
             if not wait:
                 raise self._already_done()

@@ -12,17 +12,18 @@ from datetime import datetime
 from typing import Any, Final, Literal, ParamSpec, TypeVar, overload
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, async_check_function, parameters
+from coord._core.callables import async_call
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.contended import AsyncGuarded
+from coord.recipes._base.contended import AsyncGuarded, async_check_guarded
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, acquire_options, lock_rules
+from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
 P = ParamSpec("P")
@@ -163,9 +164,7 @@ class AsyncAcquirable(AsyncGuarded[A]):
         return self._decorate(function, None)
 
     def _decorate(self, function: Callable[P, Awaitable[R]], guard: str | None) -> Callable[P, Coroutine[Any, Any, R]]:
-        async_check_function(function)
-        if guard is not None and guard not in parameters(function):
-            raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")
+        async_check_guarded(function, guard)
         lock_for = self._per_call(function, guard)
 
         @functools.wraps(function)

@@ -6,20 +6,23 @@ identified by their lease.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from graphlib import CycleError, TopologicalSorter
+from itertools import takewhile
 from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
-from coord._core.keys import to_bytes
+from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
 from coord.errors import Compacted
-from coord.ops import Get, Txn
+from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.keys import (
     RWLOCKS,
@@ -30,11 +33,12 @@ from coord.recipes._base.keys import (
     permit_count_of,
     place_in,
 )
+from coord.recipes._base.retry import read_keys
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.semaphore import parse_count
 
 PAGE: Final = 1000  # keys per read
-BATCH: Final = 100  # values per read; etcd rejects more than 128 operations
+Edges = Mapping[str, Mapping[str, "LockWait"]]  # by waiter and blocker
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +92,8 @@ class LockState:
             if each.mode == "read":
                 yield LockWait(self.name, each, (next(other for other in reversed(ahead) if other.mode == "write"),))
             elif each.mode == "write":
-                yield LockWait(self.name, each, _readers_or_writer(ahead))
+                readers = tuple(takewhile(lambda other: other.mode == "read", reversed(ahead)))
+                yield LockWait(self.name, each, readers or ahead[-1:])
             elif each.mode == "permit" and ahead[-1].holds:
                 yield LockWait(self.name, each, ahead, any_of=True)
             else:
@@ -123,34 +128,25 @@ class LockGraph:
         return [wait for lock in self.locks for wait in lock.waits()]
 
     def cycles(self) -> list[tuple[LockWait, ...]]:
-        """Return one cycle of waits for each group of deadlocked owners.
+        """Return the deadlocks, as cycles of waits that have no owner in common.
 
         An owner that waits for a lock that it holds forms a cycle of length one.
         """
-        stuck = _without_bystanders(_stuck(self.waits()))
-        found: list[tuple[LockWait, ...]] = []
-        told: set[str] = set()
-        for owner in sorted(stuck):
-            circle = _circle(owner, stuck) if owner not in told else ()
-            if circle:
-                found.append(circle)
-                told.update(other for other in _reached(owner, stuck) if owner in _reached(other, stuck))
+        edges = {
+            owner: dict(sorted({who(each): wait for wait in own for each in wait.blockers}.items()))
+            for owner, own in sorted(_stuck(self.waits()).items())
+        }
+        found = []
+        while (owner := _owner_in_cycle(edges)) is not None:
+            found.append(_shortest_cycle(owner, edges))
+            for wait in found[-1]:
+                del edges[who(wait.waiter)]
         return found
 
 
 def who(contender: Contender) -> str:
     """Describe a contender's owner, or its lease if the owner is unknown."""
     return str(contender.owner) if contender.owner.host else f"lease {contender.lease:x}"
-
-
-def _readers_or_writer(ahead: Sequence[Contender]) -> tuple[Contender, ...]:
-    """Return a writer's blockers: the readers directly ahead, or else the writer directly ahead."""
-    found: list[Contender] = []
-    for other in reversed(ahead):
-        if other.mode == "write":
-            return tuple(found) or (other,)
-        found.append(other)
-    return tuple(found)
 
 
 def _stuck(waits: Iterable[LockWait]) -> dict[str, list[LockWait]]:
@@ -168,48 +164,30 @@ def _stuck(waits: Iterable[LockWait]) -> dict[str, list[LockWait]]:
     return dict(stuck)
 
 
-def _without_bystanders(stuck: dict[str, list[LockWait]]) -> dict[str, list[LockWait]]:
-    """Remove the owners that merely queue behind a cycle. Searching from each of them would take quadratic time."""
-    blockers = {owner: {who(each) for wait in own for each in wait.blockers} for owner, own in stuck.items()}
-    blocked = Counter(blocker for found in blockers.values() for blocker in found)
-    bystanders = [owner for owner in stuck if not blocked[owner]]
-    for owner in bystanders:
-        del stuck[owner]
-        blocked.subtract(blockers[owner])
-        bystanders += [blocker for blocker in blockers[owner] if not blocked[blocker] and blocker in stuck]
-    return stuck
-
-
 def _can_end(wait: LockWait, stuck: Mapping[str, object]) -> bool:
     free = [who(each) not in stuck for each in wait.blockers]
     return any(free) if wait.any_of else all(free)
 
 
-def _reached(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> set[str]:
-    """Return the deadlocked owners that `owner` waits for, directly or transitively."""
-    found: set[str] = set()
-    left = [owner]
-    while left:
-        for wait in stuck[left.pop()]:
-            new = {who(each) for each in wait.blockers} & stuck.keys() - found
-            found |= new
-            left.extend(new)
-    return found
+def _owner_in_cycle(edges: Edges) -> str | None:
+    try:
+        TopologicalSorter(edges).prepare()
+    except CycleError as error:
+        return str(min(error.args[1]))
+    return None
 
 
-def _circle(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> tuple[LockWait, ...]:
-    """Return the shortest cycle through `owner`, or an empty tuple if there is none."""
-    ways: deque[tuple[LockWait, ...]] = deque((wait,) for wait in stuck[owner])
-    seen: set[str] = set()
-    while ways:
-        way = ways.popleft()
-        for blocker in sorted({who(each) for each in way[-1].blockers}):
-            if blocker == owner:
-                return way
-            if blocker in stuck and blocker not in seen:
-                seen.add(blocker)
-                ways.extend((*way, wait) for wait in stuck[blocker])
-    return ()
+def _shortest_cycle(owner: str, edges: Edges) -> tuple[LockWait, ...]:
+    """Return the shortest cycle through an owner that is part of one."""
+    paths: deque[tuple[str, tuple[LockWait, ...]]] = deque([(owner, ())])
+    seen = {owner}
+    while True:
+        waiter, path = paths.popleft()
+        blockers = edges.get(waiter, {})
+        if owner in blockers:
+            return (*path, blockers[owner])
+        paths.extend((blocker, (*path, wait)) for blocker, wait in blockers.items() if blocker not in seen)
+        seen.update(blockers)
 
 
 async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | None) -> LockGraph:
@@ -251,9 +229,10 @@ def _may_contend(key: bytes) -> bool:
 async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, deadline: float | None) -> LockGraph:
     """Build the graph from the `keys` that are contenders at `revision`."""
     # etcd 3.7 omits the lease from keys-only reads, and only the lease distinguishes a contender from other data.
-    items = (await _values(backend, sorted(filter(_may_contend, set(keys))), revision, deadline)).values()
+    send = partial(backend.txn, deadline=deadline)
+    items = (await read_keys(send, sorted(filter(_may_contend, set(keys))), revision)).values()
     semaphores = [permit_count_of(name) for name, kind in _group(items) if kind == "semaphore"]
-    counts = await _values(backend, semaphores, revision, deadline)
+    counts = await read_keys(send, semaphores, revision)
     return LockGraph.from_items([*items, *counts.values()], revision)
 
 
@@ -266,23 +245,11 @@ def _group(items: Iterable[KeyValue]) -> dict[tuple[bytes, str], list[KeyValue]]
     return places
 
 
-async def _values(
-    backend: Backend, keys: Sequence[bytes], revision: int, deadline: float | None
-) -> dict[bytes, KeyValue]:
-    found: dict[bytes, KeyValue] = {}
-    for begin in range(0, len(keys), BATCH):
-        request = Txn(then=tuple(Get(key, revision=revision) for key in keys[begin : begin + BATCH]))
-        result = await backend.txn(request, deadline=deadline)
-        for position in range(len(request.then)):
-            found.update((item.key, item) for item in result.range(position).items)
-    return found
-
-
 _KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}
 
 
 def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[bytes, KeyValue]) -> LockState:
-    text = name.decode("utf-8", "backslashreplace")
+    text = as_text(name)
     if kind == "rwlock":
         return LockState(text, kind, tuple(rwlock_contenders(name, items)))
     if kind == "semaphore":

@@ -6,10 +6,9 @@ up releases the locks that it has already acquired.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
@@ -22,18 +21,11 @@ from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import check_unreserved
-from coord.recipes._base.names import CallName, encode_name
+from coord.recipes._base.names import encode_name
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    PlaceLost,
-    Turn,
-    WaitQueue,
-    lock_rules,
-    with_session,
-)
+from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, WaitQueue, lock_rules, with_session
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
@@ -145,19 +137,13 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
     ) -> None:
-        self._templates, self._names = names, in_order(names)
-        super().__init__(client, b", ".join(self._names), ttl=ttl, timeout=timeout, on_lost=on_lost)
+        super().__init__(client, in_order(names)[0], ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self._set_name(*names)
 
-    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
-        templates = [CallName(name, function, guard) for name in self._templates]
-
-        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            other = copy.copy(self)
-            other._names = in_order([each.fill(args, kwargs) for each in templates])
-            other._set_name(b", ".join(other._names))
-            return other
-
-        return named
+    def _set_name(self, *names: str | bytes) -> None:
+        self._names = in_order(names)
+        super()._set_name(b", ".join(self._names))
+        self._templates = names
 
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncMultiGuard:
         own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)

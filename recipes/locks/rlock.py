@@ -24,7 +24,8 @@ from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership
+from coord.recipes._base.wait_queue import Ownership
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
 
 Owner = tuple[bytes, Hashable]

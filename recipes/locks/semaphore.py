@@ -27,7 +27,8 @@ from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import permit_count_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, not_acquired, permit_rules
+from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, check_place, not_acquired, permit_rules
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 

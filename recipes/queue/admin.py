@@ -1,4 +1,4 @@
-"""Lists the jobs in progress, and purges a queue."""
+"""Lists the jobs that are in progress or dead, revives dead jobs, and purges a queue."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from typing import Final
 
 from coord._core.model import KeyValue, TxnResult
 from coord.ops import Delete, Get, Txn, unchanged
-from coord.recipes._base.retry import Retrier
-from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, all_of, parse_content, parse_entry, parse_ready
+from coord.recipes._base.keys import all_of
+from coord.recipes._base.retry import Retrier, read_keys
+from coord.recipes.queue.requeue import Requeuer
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_content, parse_entry, parse_ready
 
 BATCH: Final = 32  # etcd allows 128 operations in a transaction, including nested ones
 
@@ -31,6 +33,50 @@ class ActiveJob:
     attempts: int
     put_at: float
     lease: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeadJob:
+    """A job that has used all its attempts.
+
+    Attributes:
+        id: The ID that `put` returned.
+        value: The encoded item.
+        attempts: How many times the job was delivered.
+        reason: Why the last attempt failed.
+        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
+    """
+
+    id: str
+    value: bytes
+    attempts: int
+    reason: str
+    put_at: float
+
+
+async def list_dead(keys: QueueKeys, retrier: Retrier) -> list[DeadJob]:
+    """Return the dead jobs in queue order."""
+    items = (await retrier.read(Get(*all_of(keys.dead)))).items
+    entries = sorted(filter(None, (parse_entry(item.value) for item in items)), key=lambda parsed: parsed[0].sort_key)
+    contents = await _contents(keys, [entry for entry, _ in entries], retrier)
+    return [
+        DeadJob(entry.job, content.value, entry.attempts, str(fields.get("reason", "")), content.put_at)
+        for entry, fields in entries
+        if (content := contents.get(entry.job)) is not None
+    ]
+
+
+async def remove_dead(requeuer: Requeuer, job: str, retrier: Retrier, *, revive: bool) -> bool:
+    """Requeue or delete a dead job. Return False if there is no such job."""
+    keys = requeuer.keys
+    found = await retrier.txn(Txn(then=(Get(keys.dead + job.encode()), Get(keys.job_key(job)))))
+    item, stored = found.range(0).first, found.range(1).first
+    if item is None or (parsed := parse_entry(item.value)) is None:
+        return False
+    content = parse_content(b"" if stored is None else stored.value)
+    ops = requeuer.reset_ops(parsed[0], 0) if revive else keys.delete_job(job, content)
+    result, repeated = await retrier.resolve(Txn((unchanged(item.key, item),), (Delete(item.key), *ops)))
+    return result.succeeded or repeated
 
 
 async def list_active(keys: QueueKeys, retrier: Retrier) -> list[ActiveJob]:
@@ -78,11 +124,5 @@ def _entry(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
 
 
 async def _contents(keys: QueueKeys, entries: Sequence[QueueEntry], retrier: Retrier) -> dict[str, Content]:
-    contents = {}
-    for start in range(0, len(entries), BATCH):
-        batch = entries[start : start + BATCH]
-        found = await retrier.txn(Txn(then=tuple(Get(keys.job_key(entry.job)) for entry in batch)))
-        for position, entry in enumerate(batch):
-            if (item := found.range(position).first) is not None:
-                contents[entry.job] = parse_content(item.value)
-    return contents
+    found = await read_keys(retrier.txn, [keys.job_key(entry.job) for entry in entries])
+    return {key.removeprefix(keys.jobs).decode(): parse_content(item.value) for key, item in found.items()}

@@ -17,20 +17,14 @@ from coord.errors import CallTimeout, Compacted, CoordError, WaitTimeout
 from coord.ops import Delete, Get, Txn
 from coord.recipes._base.failures import SHUTDOWN
 from coord.recipes._base.fencing import owns
+from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    PlaceLost,
-    Turn,
-    WaitQueue,
-    election_rules,
-    with_session,
-)
+from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, WaitQueue, election_rules, with_session
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
 from coord.recipes.queue.requeue import Requeuer
-from coord.recipes.queue.storage import QueueEntry, all_of, parse_content, parse_entry, parse_ready
+from coord.recipes.queue.storage import QueueEntry, parse_content, parse_entry, parse_ready
 
 logger = logging.getLogger("coord.queue")
 J = TypeVar("J")

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from coord._core.backend import WatchTarget
 from coord.ops import Get, Txn
+from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import WaitLimit
-from coord.recipes.queue.storage import QueueKeys, all_of
+from coord.recipes.queue.storage import QueueKeys
 
 
 @dataclass(frozen=True, slots=True)

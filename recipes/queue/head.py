@@ -20,9 +20,10 @@ from typing import Final, NamedTuple
 
 from coord._core.model import RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
+from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate
-from coord.recipes.queue.storage import QueueEntry, QueueKeys, all_of, parse_ready
+from coord.recipes.queue.storage import QueueEntry, QueueKeys, parse_ready
 
 
 class ReadyJob(NamedTuple):

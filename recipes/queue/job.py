@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Callable
-from functools import partial
 from typing import Any, ClassVar
 
 from coord._core.coroutines import run_async
@@ -14,7 +12,7 @@ from coord._core.model import DEFAULT
 from coord.errors import CoordError, JobLost, LeaseLost
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.failures import SHUTDOWN
-from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, notify_loss
+from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase
 from coord.recipes.queue.claim import Claim
 
 
@@ -58,11 +56,6 @@ class JobBase(GuardBase):
         metadata = self._claim.content.metadata
         return f"{metadata.get('task') or 'pid'} {metadata.get('pid', 0)} on {metadata.get('host', '?')}"
 
-    @property
-    def cause(self) -> str:
-        """Why ownership ended (see `JobLost`); empty while the job is held."""
-        return super().cause or ("overdue" if self._backend.now() >= self._expires_at else "")
-
     def extend(self, visibility_timeout: Duration | None = None) -> None:
         """Restart the visibility timeout, optionally with a different length. Does nothing if the queue has none.
 
@@ -75,10 +68,8 @@ class JobBase(GuardBase):
             return
         if visibility_timeout is not None:
             length = seconds(visibility_timeout, "visibility_timeout")
-        until = self._backend.now() + length
-        if not self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self))):
+        if not self._expire_at(self._backend.now() + length):
             raise self._loss()
-        self._expires_at = until
 
     def _loss(self) -> LeaseLost:
         text = f"job {self.id!r} in queue {self.name!r} was lost: {self.cause}"

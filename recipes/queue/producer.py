@@ -20,8 +20,8 @@ from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, Turn, WaitQueue, election_rules, with_session
-from coord.recipes._base.waiting import WaitLimit
+from coord.recipes._base.wait_queue import PlaceLost, Turn, WaitQueue, election_rules, with_session
+from coord.recipes._base.waiting import AcquireOptions, WaitLimit
 from coord.recipes.queue.depth import wait_for_depth
 from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys
 

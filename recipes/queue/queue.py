@@ -21,12 +21,10 @@ from coord.recipes._base.eager import AsyncOrderedCalls, async_start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import AcquireOptions
-from coord.recipes._base.waiting import wait_limit
+from coord.recipes._base.waiting import AcquireOptions, wait_limit
 from coord.recipes.barriers.event import write_state
-from coord.recipes.queue.admin import ActiveJob, list_active, purge_jobs
+from coord.recipes.queue.admin import ActiveJob, DeadJob, list_active, list_dead, purge_jobs, remove_dead
 from coord.recipes.queue.consumer import Consumer
-from coord.recipes.queue.dead import DeadJob, list_dead, remove_dead
 from coord.recipes.queue.delivery import AsyncDelivery, Received
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
 from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate

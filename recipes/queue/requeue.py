@@ -16,9 +16,10 @@ from typing import Final
 
 from coord._core.model import KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
+from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.head import HeadPage, QueueHead
-from coord.recipes.queue.storage import QueueEntry, all_of, parse_entry
+from coord.recipes.queue.storage import QueueEntry, parse_entry
 
 logger = logging.getLogger("coord.queue")
 

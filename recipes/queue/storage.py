@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coord._core.keys import prefix_end, to_bytes
+from coord._core.keys import to_bytes
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
@@ -89,11 +89,6 @@ class QueueKeys:
         """Return the due time in a delayed job's key, in Unix milliseconds; None for any other key."""
         due, dash, _ = key.removeprefix(self.delayed).partition(b"-")
         return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
-
-
-def all_of(prefix: bytes) -> tuple[bytes, bytes]:
-    """Return the start and end of the key range with this prefix."""
-    return prefix, prefix_end(prefix)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from coord._core.callables import check_callback
+from coord._core.callables import check_callback, check_function, parameters
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.waiting import caller
-from coord.errors import NotOwner
+from coord.errors import NotOwner, UsageError
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import Guards
 from coord.recipes._base.keys import check_unreserved
@@ -49,22 +49,22 @@ class Contended(Generic[A]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} ttl={self._ttl:g}>"
 
-    def _set_name(self, name: str | bytes) -> None:
-        self._template = name
-        self._key = check_unreserved(encode_name(name, self._what))
+    def _set_name(self, *names: str | bytes) -> None:
+        self._templates = names
+        self._key = check_unreserved(encode_name(names[0], self._what))
         self.name = self._key.decode("utf-8", "backslashreplace")
         self._held: Guards[A] = Guards()  # acquired and not yet released
         self._entered: Guards[A] = Guards()  # the guards of open blocks, released or not
 
     def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
         """Return a function that takes the arguments of a call and returns this recipe with its name filled in."""
-        template = CallName(self._template, function, guard)
+        templates = [CallName(name, function, guard) for name in self._templates]
 
         def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            if (name := template.fill(args, kwargs)) == self._template:
+            if (names := tuple(each.fill(args, kwargs) for each in templates)) == self._templates:
                 return self
             other = copy.copy(self)
-            other._set_name(name)
+            other._set_name(*names)
             return other
 
         return named
@@ -110,3 +110,10 @@ class Guarded(Contended[A], ABC):
             if acquirer == owner and other._serial > guard._serial and other not in self._entered:
                 return other
         return None
+
+
+def check_guarded(function: Callable[..., Any], guard: str | None) -> None:
+    """Raise `UsageError` if the function is of the wrong kind, or lacks the parameter that receives the guard."""
+    check_function(function)
+    if guard is not None and guard not in parameters(function):
+        raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")

@@ -8,13 +8,12 @@ from contextlib import suppress
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
-from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.ops import Delete, Op, Put, Txn
+from coord.ops import Delete, Get, Op, Put, Txn
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import parse_owner
-from coord.recipes.jobs.control import PeriodicJobStatus, describe_schedule, status_request
-from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys
+from coord.recipes.jobs.control import PeriodicJobStatus, describe_schedule
+from coord.recipes.jobs.every import EveryKeys
 from coord.recipes.jobs.runs import RunOutcome, parse_run
 
 
@@ -40,7 +39,7 @@ class PeriodicJob(Named):
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)
-        self._keys = ControlKeys(self._key)
+        self._keys = EveryKeys(self._key)
 
     def status(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> PeriodicJobStatus:
         """Return the state of the job with up to `limit` runs. Malformed records are ignored.
@@ -48,10 +47,10 @@ class PeriodicJob(Named):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        request = status_request(self._key, limit)
+        keys = self._keys
+        request = Txn(then=(*keys.read_runs(limit), Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
         found = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
-        queue = sorted(found.range(1).items, key=lambda item: item.create_revision)
+        queue = found.range(1).items
         runs = []
         for item in found.range(0).items:
             with suppress(UsageError):

@@ -7,27 +7,30 @@ import functools
 import time
 from collections.abc import Callable
 from datetime import tzinfo
-from typing import Any, Generic
+from typing import Generic
 
 from coord._core.backend import Backend
-from coord._core.callables import check_function, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
 from coord.errors import UsageError
+from coord.ops import Delete, Txn
 from coord.recipes._base.client import Background, Named, RecipeClient
 from coord.recipes._base.guard import lost_on_close
+from coord.recipes._base.keys import all_of
 from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
+from coord.recipes._blocking._base.contended import check_guarded
 from coord.recipes._blocking._base.failures import try_call
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.every import (
     LEADERSHIP_ENDED,
     MAX_KEPT_RUNS,
     MIN_GRACE,
+    EveryKeys,
     JobOptions,
     JobRunner,
     P,
@@ -36,7 +39,7 @@ from coord.recipes.jobs.every import (
     _schedule,
     logger,
 )
-from coord.recipes.jobs.runs import JobRun
+from coord.recipes.jobs.runs import JobRun, parse_run
 
 
 class Every(Named):
@@ -88,8 +91,7 @@ class Every(Named):
     ) -> None:
         super().__init__(client, name)
         if name_fields(name):
-            text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
-            raise UsageError(text)
+            raise UsageError(f"the name {name!r} refers to arguments, but a periodic job is called without arguments")
         check_int(keep, "keep", minimum=1, maximum=MAX_KEPT_RUNS)
         late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
         schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
@@ -109,7 +111,7 @@ class Every(Named):
             UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
         """
-        self._check(function)
+        check_guarded(function, self._guard)
         job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
         job.outlasts_close = True
         return job
@@ -122,7 +124,7 @@ class Every(Named):
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
-        self._check(function)
+        check_guarded(function, self._guard)
         exit_on_sigterm()
         run_blocking(self._program(self._client._backend, function))
 
@@ -142,8 +144,9 @@ class Every(Named):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        return run_blocking(self._job(self._client._backend).latest(limit, self._deadline(timeout)))
+        request = Txn(then=EveryKeys(self._key).read_runs(limit))
+        seen = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+        return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
@@ -151,16 +154,13 @@ class Every(Named):
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        run_blocking(self._job(self._client._backend).reset(self._deadline(timeout)))
-
-    def _check(self, function: Callable[..., Any]) -> None:
-        check_function(function)
-        if self._guard is not None and self._guard not in parameters(function):
-            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
+        request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
+        run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
 
     @as_coroutine
     def _program(self, backend: Backend, function: Callable[..., object]) -> None:
-        job, by = self._job(backend), describe_caller(self._client)
+        job = JobRunner(backend, self._options, time.time, functools.partial(Guard, backend, self.name))
+        by = describe_caller(self._client)
 
         @as_coroutine
         def body(held: Guard, run: JobRun) -> JobRun:
@@ -183,15 +183,12 @@ class Every(Named):
         while True:
             run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
-    def _job(self, backend: Backend) -> JobRunner[Guard]:
-        return JobRunner(backend, self._options, time.time, functools.partial(Guard, backend, self.name))
-
 
 class ScheduledFunction(Generic[P, R]):
     """A function with a schedule. Calling it directly runs it immediately in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:
-        schedule._check(function)
+        check_guarded(function, schedule._guard)
         self.schedule = schedule
         self._function = function
         functools.update_wrapper(self, function)

@@ -17,7 +17,7 @@ from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._base.waiting import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.once import OnceGuardBase, OnceJob, P

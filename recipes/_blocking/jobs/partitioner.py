@@ -6,6 +6,7 @@ from __future__ import annotations
 import secrets
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 from coord._core.callables import call, check_callback
@@ -29,11 +30,7 @@ from coord.recipes.jobs.partitioner import (
 
 
 class Shard(ShardBase, Guard):
-    """A shard that this member owns. It has the same methods as a lock's guard.
-
-    Attributes:
-        number: The shard number, starting at 0.
-    """
+    """A shard that this member owns. It has the same methods as a lock's guard."""
 
 
 class Partitioner(LiveView[Share, ShardChange[Shard]]):
@@ -97,14 +94,13 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
     def _follow(self) -> Share:
         # This must not refer to `self`: the background task would keep it alive.
-        client, name, label = self._client, self.name, self._label
+        client, label = self._client, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
         check_callback(on_release)
 
         def on_lost(_shard: object) -> None:
             """Wake up `changes`."""
-            following = getattr(reference(), "_following", None)
-            if following is not None:
+            if (following := getattr(reference(), "_following", None)) is not None:
                 following.notify()
 
         @as_coroutine
@@ -114,7 +110,7 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         return Share(
             client._backend,
             self._options,
-            lambda backend, number, ownership: Shard(backend, name, number, ownership, on_lost),
+            partial(Shard, on_lost=on_lost),
             None if on_release is None else release,
             lambda coroutine: client._background(coroutine, name=f"release {label}"),
         )

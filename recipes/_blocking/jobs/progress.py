@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import ClassVar, Final
 
 from coord._core.coroutines import run_blocking
@@ -26,7 +27,7 @@ from coord.recipes.jobs.progress import (
     ProgressPart,
     ProgressStatus,
     StatusMirror,
-    end_part,
+    _storable,
     new_part,
     prepare_part,
     update_part,
@@ -88,16 +89,13 @@ class Reporter(EphemeralBase[ProgressPart]):
         """
         self._finish(PartState.FAILED, error, timeout)
 
-    def _last_value(self, value: ProgressPart) -> ProgressPart:
-        return value
-
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
         with self._lock:
             if self._closed:
                 return
             self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
-            part = self._value = end_part(self._value, state, error)
+            part = self._value = replace(self._value, state=state, error=_storable(error))
         last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:

@@ -14,7 +14,7 @@ from coord._core.model import DEFAULT, LONGEST_TTL
 from coord.errors import AlreadyDone, AlreadyRunning, LockTimeout, UsageError
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._base.waiting import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.skipping import already_running, enter_or_skip

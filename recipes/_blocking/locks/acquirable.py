@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any, Literal, TypeVar, overload
 
 from coord._core.backend import Backend
-from coord._core.callables import call, check_function, parameters
+from coord._core.callables import call
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
@@ -19,8 +19,9 @@ from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, Us
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, acquire_options, lock_rules
-from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
+from coord.recipes._blocking._base.contended import Guarded, check_guarded
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.locks.acquirable import HOLDER_KEYS, P, R, finish_releases, has_exited, start_release
 from coord.recipes.locks.contenders import Contender, lock_contenders
@@ -129,9 +130,7 @@ class Acquirable(Guarded[A]):
         return self._decorate(function, None)
 
     def _decorate(self, function: Callable[P, R], guard: str | None) -> Callable[P, R]:
-        check_function(function)
-        if guard is not None and guard not in parameters(function):
-            raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")
+        check_guarded(function, guard)
         lock_for = self._per_call(function, guard)
 
         @functools.wraps(function)

@@ -3,19 +3,17 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Self
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
+from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
 from coord.recipes.locks.contenders import Contender, lock_contenders
@@ -56,19 +54,13 @@ class Locks(Acquirable[MultiGuard]):
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
     ) -> None:
-        self._templates, self._names = names, in_order(names)
-        super().__init__(client, b", ".join(self._names), ttl=ttl, timeout=timeout, on_lost=on_lost)
+        super().__init__(client, in_order(names)[0], ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self._set_name(*names)
 
-    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
-        templates = [CallName(name, function, guard) for name in self._templates]
-
-        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            other = copy.copy(self)
-            other._names = in_order([each.fill(args, kwargs) for each in templates])
-            other._set_name(b", ".join(other._names))
-            return other
-
-        return named
+    def _set_name(self, *names: str | bytes) -> None:
+        self._names = in_order(names)
+        super()._set_name(b", ".join(self._names))
+        self._templates = names
 
     def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> MultiGuard:
         own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)

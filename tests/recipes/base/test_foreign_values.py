@@ -38,7 +38,9 @@ def item(key: bytes, value: bytes) -> KeyValue:
 def shown(value: bytes) -> object:
     mirror = status.StatusMirror(Place().client(), JOB)
     other = b'{"since":1,"state":"running","done":1.5,"total":3.5}'
-    mirror.replace([item(JOB.live_prefix("a") + b"0" * 16, value), item(JOB.live_prefix("b") + b"0" * 16, other)], 3)
+    mirror.replace(
+        [item(JOB.live_start + b"a/" + b"0" * 16, value), item(JOB.live_start + b"b/" + b"0" * 16, other)], 3
+    )
     return mirror.status.percent, mirror.status.state
 
 

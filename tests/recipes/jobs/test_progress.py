@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,15 +17,14 @@ from coord.recipes.jobs.progress import (
     KEEP_ENDED_SECONDS,
     AsyncProgress,
     AsyncReporter,
+    PartRun,
     PartState,
     ProgressKeys,
     ProgressPart,
     ProgressStatus,
     StatusMirror,
-    end_part,
     new_part,
     parse_part,
-    start_part,
     update_part,
 )
 from tests.recipes.registry.test_registry import Looped
@@ -46,7 +46,8 @@ def client(place: Place) -> DirectBackend:
 
 
 def part_of(name: str, done: float = 0, total: float | None = 10, since: int = 1) -> ProgressPart:
-    return update_part(start_part(new_part("j", name, total), since), done, f"{name}{done}", None)
+    part = new_part("j", name, total)
+    return update_part(replace(part, run=PartRun(since, part.run.id)), done, f"{name}{done}", None)
 
 
 def live(part: ProgressPart, revision: int = 1) -> KeyValue:
@@ -54,7 +55,7 @@ def live(part: ProgressPart, revision: int = 1) -> KeyValue:
 
 
 def end(part: ProgressPart, state: PartState = FINISHED, revision: int = 1) -> KeyValue:
-    return KeyValue(part.ended_key, end_part(part, state)._encode(), create_revision=revision)
+    return KeyValue(part.ended_key, replace(part, state=state)._encode(), create_revision=revision)
 
 
 def put(item: KeyValue) -> WatchEvent:

@@ -16,8 +16,9 @@ from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
 from coord.ops import Get, Order, Target, Txn
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue
 from coord.recipes._base.wait_queue import Ownership as Owned
+from coord.recipes._base.wait_queue import PlaceLost, WaitQueue
+from coord.recipes._base.waiting import AcquireOptions
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
 from tests.simulation.recipes.simulator.backend import SimBackend

@@ -18,7 +18,8 @@ from coord.errors import CallTimeout, CoordError, LockLost, LockTimeout, NotOwne
 from coord.ops import Put
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.guard import GuardBase
-from coord.recipes._base.wait_queue import AcquireOptions, QueueRules, Waiter, election_rules
+from coord.recipes._base.wait_queue import QueueRules, Waiter, election_rules
+from coord.recipes._base.waiting import AcquireOptions
 from tests.simulation.recipes.simulator.choices import Choices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.watch import SimWatcher

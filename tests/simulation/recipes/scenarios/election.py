@@ -38,7 +38,8 @@ from coord.ops import Put, Txn, missing
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.guard import ENDED, GuardBase
 from coord.recipes._base.keys import is_contender
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
+from coord.recipes._base.wait_queue import WaitQueue, election_rules
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, RoleReport
 from tests.simulation.recipes.scenarios import lock
 from tests.simulation.recipes.scenarios.contention import NAME

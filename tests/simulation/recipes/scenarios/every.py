@@ -18,13 +18,13 @@ from dataclasses import dataclass
 from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.wait_queue import Ownership, election_rules
-from coord.recipes.jobs.every import LEADERSHIP_ENDED, Interval, JobOptions, JobRunner, every_queue_of, every_runs_of
+from coord.recipes.jobs.every import LEADERSHIP_ENDED, EveryKeys, Interval, JobOptions, JobRunner
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
-RUNS = every_runs_of(NAME)
+RUNS = EveryKeys(NAME).runs
 BY = b'{"host":"h","pid":1}'
 EPOCH = 1_000_000.0
 """The wall clock at the beginning of a simulation."""
@@ -64,7 +64,7 @@ class EveryScenario(Contention):
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._rules = election_rules(every_queue_of(NAME))
+        self._rules = election_rules(EveryKeys(NAME).queue)
         self._newest = 0  # the latest slot that was started
         self._ran: set[float] = set()
         self._begun_at = 0.0
@@ -130,7 +130,7 @@ class EveryScenario(Contention):
             if event.kind is EventKind.DELETE or not event.item.key.startswith(RUNS):
                 continue
             run = parse_run(event.item)
-            place = every_queue_of(NAME) + b"/" + run.place.encode()
+            place = EveryKeys(NAME).queue + b"/" + run.place.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
             if run.outcome is not RunOutcome.RUNNING:
@@ -178,7 +178,7 @@ class EveryScenario(Contention):
     @property
     def left_behind(self) -> list[bytes]:
         """Keys of the queue. There must be none after all clients have left."""
-        return self.world.server.keys(every_queue_of(NAME))
+        return self.world.server.keys(EveryKeys(NAME).queue)
 
 
 def build(seed: int) -> EveryScenario:

@@ -104,8 +104,9 @@ class PartitionerScenario(Scenario):
             self.timeouts += 1
             await share.leave()
 
-    def _make(self, backend: Backend, number: int, place: Ownership) -> Shard:
-        shard = Shard(backend, NAME, number, place)
+    def _make(self, backend: Backend, name: str, place: Ownership) -> Shard:
+        shard = Shard(backend, name, place)
+        number = shard.number
         if any(_overlap(shard, other) for other in self._believed()):
             raise Violation(f"shard {number} came to one while another owns it")
         self._guards.append(shard)

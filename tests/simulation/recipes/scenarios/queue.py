@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown
-from coord.recipes._base.wait_queue import AcquireOptions
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.gate import QueueGate
 from coord.recipes.queue.head import QueueHead
