@@ -325,7 +325,7 @@ class LeadershipTransfer:
 
     def _request(self, target: Candidate, keys: Sequence[bytes]) -> Txn:
         compares = (*self._guard.proof, owns(target.key, target.term))
-        reads = (Get(self._guard.key, keys_only=True), replace(self._queue, limit=1))
+        reads = (Get(self._guard.key, keys_only=True), self._queue._replace(limit=1))
         return Txn(compares, tuple(map(Delete, keys)), reads)
 
     def _outcome_unknown(self) -> OutcomeUnknown:

@@ -25,7 +25,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int, check_number
 from coord.errors import CallTimeout, UsageError, WaitTimeout
-from coord.ops import Delete, Get, Put, Txn, unchanged
+from coord.ops import Delete, Get, Txn
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier, back_off
@@ -43,11 +43,6 @@ FRESH_SECONDS: Final = 1.0
 
 MAX_CLOCK_LEAD: Final = 60 * SECOND
 """If the bucket's clock is further ahead of the local clock than this, it is considered wrong and is set back."""
-
-
-def bucket_key(name: bytes) -> bytes:
-    """Return the key that holds the bucket."""
-    return own_range(b"rate-limits", name)
 
 
 class Rate(NamedTuple):
@@ -126,7 +121,7 @@ class TokenBucket:
         self._wall_clock = wall_clock
         self._salt = salt
         self._calls = itertools.count(1)  # thread-safe
-        self._key: Final = bucket_key(name)
+        self._key: Final = own_range(b"rate-limits", name)
         self._seen: KeyValue | None = None  # may be stale; each write compares its revision
         self._seen_at = float("-inf")
         self._warned = False
@@ -153,16 +148,10 @@ class TokenBucket:
                 except CallTimeout:
                     return Reservation(False, ready)
                 continue
-            request = Txn((unchanged(self._key, seen),), (Put(self._key, state.encode()),), (Get(self._key),))
-            response = await retrier.txn(request)
-            if response.succeeded:
-                self._remember(KeyValue(self._key, state.encode(), mod_revision=response.header.revision))
-                return Reservation(True, self._ready_at(state))
-            item = response.range(0).first
+            _, item = await retrier.swap(self._key, seen, state.encode())
             self._remember(item)
-            found = None if item is None else parse_state(item)
-            if found is not None and found.writer == writer:
-                return Reservation(True, self._ready_at(found))  # an earlier attempt was applied
+            if item is not None and (found := parse_state(item)).writer == writer:  # also after a lost response
+                return Reservation(True, self._ready_at(found))
             conflicts += 1
             await back_off(self._backend, conflicts, self._salt.encode())
 
@@ -193,11 +182,8 @@ class TokenBucket:
             return state._replace(clock=max(state.clock, wall))
         if not self._warned:
             self._warned = True
-            logger.warning(
-                "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back",
-                as_text(self._key),
-                ahead / SECOND,
-            )
+            text = "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back"
+            logger.warning(text, as_text(self._key), ahead / SECOND)
         # Shift both times equally, so that no tokens are gained.
         return state._replace(full_at=state.full_at - ahead, clock=wall)
 

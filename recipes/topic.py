@@ -20,9 +20,9 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Final, Self
+from typing import Any, Final, Self
 
-from coord._core.backend import Backend, Watching, WatchTarget
+from coord._core.backend import Watching, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import TRANSIENT
@@ -108,6 +108,11 @@ class TopicKeys:
         """Return a unique key for a message published at the Unix time `now`."""
         return self.start + b"%016x-%s" % (max(0, int(now * 1000)), secrets.token_hex(8).encode())
 
+    def read_oldest(self, limit: int, **options: Any) -> Txn:
+        """Return the transaction that reads the trimmed revision and the oldest messages."""
+        oldest = Get(self.start, self.end, limit=limit, order=Order.ASCEND, target=Target.CREATE, **options)
+        return Txn(then=(Get(self.trimmed), oldest))
+
     def parse_published(self, key: bytes) -> float | None:
         """Return the publication time in a message's key; None for any other key."""
         found = _MESSAGE_ID.fullmatch(key, len(self.start))
@@ -139,21 +144,21 @@ def encode_revision(revision: int) -> bytes:
 # --- Publishing and trimming
 
 
-class Publisher:
-    """Publishes and trims the messages of one topic. Thread-safe.
+class Publisher(Named):
+    """Publishes and trims the messages of one topic. Thread-safe."""
 
-    Args:
-        keys: The keys of the topic.
-        wall: Returns the Unix time.
-        keep: How many messages to retain; None for all.
-        keep_for: Seconds for which to retain messages; None for no limit.
-    """
+    _what = "topic"
+    _wall: Callable[[], float] = staticmethod(time.time)
 
-    def __init__(self, keys: TopicKeys, wall: Callable[[], float], keep: int | None, keep_for: float | None) -> None:
-        self._keys = keys
-        self._wall = wall
-        self._keep = keep
-        self._keep_for = keep_for
+    def __init__(
+        self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
+    ) -> None:
+        super().__init__(client, name)
+        self._keys = TopicKeys(name)
+        self._keep = None if keep is None else check_int(keep, "keep", minimum=1)
+        self._keep_for = None if keep_for is None else seconds(keep_for, "keep_for")
+        if self._keep_for == 0:
+            raise UsageError("keep_for must be greater than 0, or None for no limit")
         # Allow 10% more messages than the limit, so that not every publish has to trim.
         self._allowed_excess = 0 if keep is None else max(1, keep // 10)
         self._count_every = max(1, min(self._allowed_excess, TRIM_BATCH) // 4)  # messages
@@ -163,19 +168,10 @@ class Publisher:
         self._was_trimmed = False
         self._oldest = 0.0  # when the oldest message was published; 0 if unknown
 
-    async def publish(self, backend: Backend, value: bytes, deadline: float | None) -> int:
-        """Publish a message and return its revision. `AsyncTopic.publish` documents the errors."""
-        try:
-            return await self._publish(backend, value, deadline)
-        except HistoryLost:
-            self._known_revision = 0  # the revisions of another cluster may be smaller
-            raise
-
-    async def _publish(self, backend: Backend, value: bytes, deadline: float | None) -> int:
+    async def _publish(self, value: bytes, retrier: Retrier) -> int:
         key = self._keys.new_message_key(self._wall())
         count = self._keep is not None and self._published % self._count_every == 0
         self._published += 1
-        retrier = Retrier(backend, deadline)
         while True:
             known_revision = self._known_revision
             result, unknown = await retrier.resolve(self._request(key, value, known_revision, count))
@@ -200,11 +196,7 @@ class Publisher:
             else missing(keys.trimmed)
         )
         read_count = (Get(keys.start, keys.end, count_only=True),) if count else ()
-        return Txn(
-            compares=(missing(key), not_trimmed),
-            then=(Put(key, value), *read_count),
-            otherwise=(Get(key), Get(keys.trimmed)),
-        )
+        return Txn((missing(key), not_trimmed), (Put(key, value), *read_count), (Get(key), Get(keys.trimmed)))
 
     async def _trim_if_needed(self, retrier: Retrier, count: int) -> None:
         too_many = self._keep is not None and count > self._keep + self._allowed_excess
@@ -222,10 +214,7 @@ class Publisher:
     async def _trim(self, retrier: Retrier) -> None:
         """Delete one batch of old messages."""
         keys = self._keys
-        get_oldest = Get(
-            keys.start, keys.end, limit=TRIM_BATCH, order=Order.ASCEND, target=Target.CREATE, keys_only=True
-        )
-        found = await retrier.txn(Txn(then=(Get(keys.trimmed), get_oldest)))
+        found = await retrier.txn(keys.read_oldest(TRIM_BATCH, keys_only=True))
         trimmed, oldest = found.range(0).first, found.range(1)
         to_delete = self._select_old(oldest.items, oldest.count)
         kept = oldest.items[len(to_delete) :]
@@ -257,41 +246,38 @@ class Publisher:
 
 
 class Reader:
-    """Reads the messages of one topic in order. Not thread-safe, except for `close`.
+    """Reads the messages of one topic in order, from revision `start`. 0 means all, and None only new ones."""
 
-    Args:
-        backend: Sends the requests.
-        keys: The keys of the topic.
-        start: The first revision to read; 0 for all retained messages, None for new messages only.
-        page_size: Messages per request.
-    """
+    _page_size = PAGE_SIZE
+    _opened = _closed = False
 
-    def __init__(self, backend: Backend, keys: TopicKeys, start: int | None, *, page_size: int = PAGE_SIZE) -> None:
-        self._backend = backend
+    def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
+        self._client, self._backend = client, client._backend
         self._keys = keys
         self._next_revision = start  # first revision that was neither read nor watched
-        self._page_size = page_size
         self._buffer: deque[TopicMessage] = deque()
         self._watch: Watching | None = None
-        self.closed = False  # by `close`
         self._warn_once = cache(logger.warning)
 
     @property
     def position(self) -> int | None:
-        """The revision at which another reader would resume; None if it is not known yet."""
+        """The `from_revision` at which a later subscription would resume; None if it is not known yet.
+
+        Store it after processing a message, so that no message is lost if the process exits.
+        """
         return self._buffer[0].revision if self._buffer else self._next_revision
 
-    async def start(self, deadline: float | None) -> None:
+    async def _start(self, deadline: float | None) -> None:
         """Start watching, if the reader returns only new messages."""
         if self._next_revision is None:
             current = await Retrier(self._backend, deadline).read(Get(self._keys.trimmed, keys_only=True))
             self._watch_after(current.header.revision)
 
-    async def next(self, deadline: float | None, *, wait: bool = True) -> TopicMessage:
+    async def _next(self, deadline: float | None, *, wait: bool = True) -> TopicMessage:
         """Return the next message. `AsyncSubscription.receive` documents the errors."""
-        await self.start(deadline)
+        await self._start(deadline)
         while not self._buffer:
-            if self.closed:
+            if self._closed:
                 raise ClosedError("the subscription was closed")
             try:
                 await self._fill_buffer(deadline, wait)
@@ -321,20 +307,13 @@ class Reader:
     async def _read_page(self, deadline: float | None) -> None:
         """Read the next page of retained messages, and start watching after the last one."""
         keys, start = self._keys, self._next_revision or 0
-        get_page = Get(
-            keys.start,
-            keys.end,
-            limit=self._page_size,
-            order=Order.ASCEND,
-            target=Target.CREATE,
-            min_create_revision=start,
-        )
+        request = keys.read_oldest(self._page_size, min_create_revision=start)
         retrier = Retrier(self._backend, deadline)
         try:
-            found = await self._backend.txn(Txn(then=(Get(keys.trimmed), get_page)), deadline=retrier.attempt())
+            found = await self._backend.txn(request, deadline=retrier.attempt())
         except TRANSIENT as error:
             await retrier.pause(error)
-            return  # `next` retries, unless the reader has since been closed.
+            return  # `_next` retries, unless the reader has since been closed.
         items, revision = found.range(1).items, found.header.revision
         if start > revision + 1:
             raise HistoryLost(
@@ -359,7 +338,7 @@ class Reader:
         target = WatchTarget(self._keys.start, self._keys.end, deletes=False)
         self._watch = self._backend.watch([target], from_revision=revision + 1)
         self._next_revision = revision + 1
-        if self.closed:
+        if self._closed:
             self._stop_watching()
 
     def _add(self, items: Sequence[KeyValue]) -> None:
@@ -369,40 +348,21 @@ class Reader:
             else:
                 self._warn_once("ignoring key %r, which is not a topic message", item.key)
 
-    def close(self) -> None:
-        """Stop reading. A concurrent call to `next` raises `ClosedError`."""
-        self.closed = True
-        self._stop_watching()
-
     def _stop_watching(self) -> None:
         watch, self._watch = self._watch, None
         if watch is not None:
             watch.close()
 
 
-class AsyncSubscription:
+class AsyncSubscription(Reader):
     """An iterator over the messages of a topic: ``async with topic.subscribe() as messages: ...``.
 
     Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.
     """
 
-    def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
-        self._client = client
-        self._keys = keys
-        self._reader = Reader(client._backend, keys, start)
-        self._opened = False
-
     def __repr__(self) -> str:
-        state = "closed" if self._reader.closed else f"position={self.position}"
+        state = "closed" if self._closed else f"position={self.position}"
         return f"<{type(self).__name__} {self._keys.topic!r} {state}>"
-
-    @property
-    def position(self) -> int | None:
-        """The `from_revision` at which a later subscription would resume; None if it is not known yet.
-
-        Store it after processing a message, so that no message is lost if the process exits.
-        """
-        return self._reader.position
 
     async def receive(self, *, timeout: Duration | None = None) -> TopicMessage:
         """Return the next message, waiting if necessary.
@@ -417,13 +377,13 @@ class AsyncSubscription:
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
         """
-        if self._reader.closed:
+        if self._closed:
             raise ClosedError("the subscription was closed")
         if not self._opened:
             raise UsageError("the subscription is not open; use it in a with block or call open()")
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
-        receiving = self._reader.next(limit.deadline, wait=limit.wait)
+        receiving = self._next(limit.deadline, wait=limit.wait)
         # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
         return await run_async(limit._replace(wait=True).run(self._client._backend, receiving, expired))
 
@@ -436,7 +396,7 @@ class AsyncSubscription:
         try:
             return await self.receive()
         except ClosedError:
-            if self._reader.closed:
+            if self._closed:
                 raise StopAsyncIteration from None
             raise
 
@@ -446,7 +406,7 @@ class AsyncSubscription:
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        await run_async(self._reader.start(client_deadline(self._client, DEFAULT)))
+        await run_async(self._start(client_deadline(self._client, DEFAULT)))
         self._opened = True
         return self
 
@@ -458,13 +418,14 @@ class AsyncSubscription:
 
     async def close(self) -> None:
         """Close the subscription and stop any iteration over it. Closing twice is harmless."""
-        self._reader.close()
+        self._closed = True
+        self._stop_watching()
 
 
 # --- Topics
 
 
-class AsyncTopic(Named):
+class AsyncTopic(Publisher):
     """A publish/subscribe topic with retained messages: ``await client.topic("news").publish("hello")``.
 
     All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
@@ -488,20 +449,6 @@ class AsyncTopic(Named):
         hello
     """
 
-    _what = "topic"
-
-    def __init__(
-        self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
-    ) -> None:
-        if keep is not None:
-            check_int(keep, "keep", minimum=1)
-        keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
-        if keep_seconds == 0:
-            raise UsageError("keep_for must be greater than 0, or None for no limit")
-        super().__init__(client, name)
-        self._keys = TopicKeys(name)
-        self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
-
     async def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
         """Publish a message and return its revision. Retries never publish it twice.
 
@@ -509,7 +456,11 @@ class AsyncTopic(Named):
             CallTimeout: If the server is unreachable. The message was not published.
             OutcomeUnknown: If the response was lost. The message may have been published.
         """
-        return await run_async(self._publisher.publish(self._client._backend, to_bytes(value), self._deadline(timeout)))
+        try:
+            return await run_async(self._publish(to_bytes(value), self._retrier(timeout)))
+        except HistoryLost:
+            self._known_revision = 0  # the revisions of another cluster may be smaller
+            raise
 
     def subscribe(self, *, from_revision: int | None = None) -> AsyncSubscription:
         """Create a subscription. Use it in a ``with`` block, or call its `open` method.

@@ -14,7 +14,7 @@ from coord._system import commands
 from coord.cli import processes
 from coord.cli.options import options_of
 from coord.errors import CoordError
-from coord.recipes.config.keys import key_ranges_of
+from coord.recipes.config.keys import KeyRanges
 from coord.recipes.config.rollout import this_process, visible_texts
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def env(
     coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
     restarts it.
     """
-    keys = key_ranges_of(prefix)
+    keys = KeyRanges(prefix)
     with options_of(context).connect() as client, client.cache(keys.prefix) as cache:
         if restart:
             raise typer.Exit(_run(command, prefix, cache))
@@ -59,7 +59,7 @@ def fields(prefix: str, cache: KeyCache) -> dict[str, str]:
     Raises:
         CoordError: If the cache has stopped updating.
     """
-    return visible_texts(this_process(None, None), key_ranges_of(prefix).field_texts(cache.snapshot.values()))
+    return visible_texts(this_process(None, None), KeyRanges(prefix).field_texts(cache.snapshot.values()))
 
 
 def _variables(prefix: str, cache: KeyCache) -> dict[str, str]:

@@ -21,7 +21,7 @@ from coord.cli import output, processes
 from coord.cli.env import fields
 from coord.cli.options import options_of
 from coord.errors import CoordError, UsageError
-from coord.recipes.config.keys import key_ranges_of
+from coord.recipes.config.keys import KeyRanges
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -151,7 +151,7 @@ class Store:
         Raises:
             CoordError: If they cannot be read.
         """
-        cache: KeyCache = self._follow(prefix, lambda: self._client.cache(key_ranges_of(prefix).prefix))
+        cache: KeyCache = self._follow(prefix, lambda: self._client.cache(KeyRanges(prefix).prefix))
         return fields(prefix, cache)
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:

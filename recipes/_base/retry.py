@@ -28,7 +28,7 @@ from coord.errors import (
     Unavailable,
     WaitTimeout,
 )
-from coord.ops import Get, Txn
+from coord.ops import Get, Put, Txn, unchanged
 
 logger = logging.getLogger("coord.background")
 T = TypeVar("T")
@@ -78,6 +78,25 @@ class Retrier:
     async def txn(self, request: Txn) -> TxnResult:
         """Commit a transaction whose conditions fail if it has already been applied."""
         return await self.repeat(partial(self.backend.txn, request))
+
+    async def swap(self, key: bytes, seen: KeyValue | None, value: bytes) -> tuple[bool, KeyValue | None]:
+        """Write a key unless it has changed since it was `seen`. Return whether it was written, and its new state.
+
+        If a response was lost, the result may be False even though the key was written.
+        """
+        result = await self.txn(Txn((unchanged(key, seen),), (Put(key, value),), (Get(key),)))
+        if result.succeeded:
+            return True, KeyValue(key, value, mod_revision=result.header.revision)
+        return False, result.range(0).first
+
+    async def overwrite(self, key: bytes, value: bytes) -> None:
+        """Write a key in such a way that a delayed copy of this or an earlier request cannot undo a later write.
+
+        The request is sent even if the value does not change, because that invalidates all earlier requests.
+        """
+        _, found = await self.swap(key, (await self.read(Get(key))).first, value)
+        while found is None or found.value != value:
+            _, found = await self.swap(key, found, value)
 
     async def claim(self, ticket: Ticket, request: Txn) -> TxnResult:
         """Commit a transaction that creates the key of a ticket. See `txn`."""

@@ -32,10 +32,13 @@ class StateFile:
         self.path = Path(path)
         self._of = of
         self._logger = logger
+        self._saved: object = None
         self._error_logged = False
 
-    def save(self, state: Any, revision: int) -> bool:
-        """Write the state and return whether that succeeded. Consecutive errors are logged only once."""
+    def save(self, state: Any, revision: int) -> None:
+        """Write the state, unless it has already been written. Consecutive errors are logged only once."""
+        if state == self._saved:
+            return
         document = {"format": FORMAT, "of": self._of, "revision": revision, "state": state}
         try:
             self._write(json.dumps(document, indent=1).encode())
@@ -43,9 +46,8 @@ class StateFile:
             if not self._error_logged:
                 self._logger.error("cannot write the last known state to %s: %s", self.path, error)
             self._error_logged = True
-            return False
-        self._error_logged = False
-        return True
+        else:
+            self._saved, self._error_logged = state, False
 
     def _write(self, content: bytes) -> None:
         descriptor, name = tempfile.mkstemp(prefix=f".{self.path.name}.", dir=self.path.parent)
@@ -60,8 +62,8 @@ class StateFile:
             raise
         files.sync_directory(self.path.parent)
 
-    def load(self, restore: Callable[[Any, int], None]) -> bool:
-        """Call `restore` with the saved state and its revision. Return False if either the file or that call fails."""
+    def load(self, restore: Callable[[Any, int], None]) -> str:
+        """Call `restore` with the saved state and its revision. Return the path, or an empty string on failure."""
         try:
             document: Any = json.loads(self.path.read_bytes())
             if document["format"] != FORMAT:
@@ -70,10 +72,10 @@ class StateFile:
                 problem = f"it was written for {document['of']!r}, expected {self._of!r}"
             else:
                 restore(document["state"], int(document["revision"]))
-                return True
+                return str(self.path)
         except FileNotFoundError:
-            return False
+            return ""
         except (OSError, *PARSE_ERRORS) as error:
             problem = repr(error)
         self._logger.warning("ignoring the last known state in %s: %s", self.path, problem)
-        return False
+        return ""

@@ -12,10 +12,8 @@ import weakref
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
-from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
@@ -114,17 +112,6 @@ class FollowTask(Generic[M]):
             remove()
 
 
-_reopen_lock = threading.RLock()  # in a forked child, only one thread reopens a view
-
-
-def _after_fork() -> None:
-    global _reopen_lock
-    _reopen_lock = threading.RLock()
-
-
-fork.call_in_child(_after_fork)
-
-
 class LiveViewBase(Generic[M]):
     """The state of a view, shared by the blocking and asyncio classes."""
 
@@ -138,6 +125,7 @@ class LiveViewBase(Generic[M]):
         self._client = client
         self._timeout = timeout
         self._opening = threading.Lock()  # only ever acquired without blocking
+        self._reopen_locks: dict[int, threading.RLock] = {}
         self._following: FollowTask[M] | None = None
         self._running: Background | None = None
         self._closed = False
@@ -248,13 +236,13 @@ class LiveViewBase(Generic[M]):
         try:
             await follower.next(deadline)
         except CallTimeout as late:
-            if (path := self._restore(follower)) is None:
+            if not (source := self._restore(follower)):
                 raise
-            logger.warning("%s: the server is unreachable; using %s", self._label, path, exc_info=late)
+            logger.warning("%s: the server is unreachable; using %s", self._label, source, exc_info=late)
 
-    def _restore(self, follower: M) -> Path | None:
-        """Load the last known state from a file into the mirror. Return the file, or None if there is none."""
-        return None
+    def _restore(self, follower: M) -> str:
+        """Load the last known state into the mirror. Return its source, or an empty string."""
+        return ""
 
     def _stop(self) -> Background | None:
         self._closed = True
@@ -267,7 +255,8 @@ class LiveViewBase(Generic[M]):
 
 def reopen_after_fork(view: Any) -> None:
     """Reopen a view that a forked child has inherited, unless another thread already has."""
-    with _reopen_lock:
+    # One lock for each process, because an inherited one may be held by a thread that no longer exists.
+    with view._reopen_locks.setdefault(os.getpid(), threading.RLock()):
         if view._following is not None and view._following.inherited:
             view.open()
 

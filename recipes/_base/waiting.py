@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from coord._core.backend import Backend
 from coord._core.durations import Timeout, at_least_zero, timeout_seconds
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, WaitTimeout
-from coord.recipes._base.client import call_deadline
-from coord.recipes._base.retry import timeout_error
+from coord.recipes._base.client import Named, call_deadline
+from coord.recipes._base.retry import Retrier, timeout_error
 
 T = TypeVar("T")
 
@@ -67,3 +68,11 @@ def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
     """Convert a `timeout` argument. None and DEFAULT wait forever, and 0 or less does not wait."""
     _, deadline, wait = acquire_options(backend, 0, at_least_zero(timeout))
     return WaitLimit(deadline, wait)
+
+
+async def wait_on(recipe: Named, timeout: Timeout, waiting: Callable[[Retrier, WaitLimit], Awaitable[T]]) -> T:
+    """Await `waiting`. A timeout raises `WaitTimeout`, or `CallTimeout` if the server is unreachable."""
+    backend = recipe._client._backend
+    limit = wait_limit(backend, timeout)
+    expired = partial(WaitTimeout, f"timed out waiting for {recipe._what} {recipe.name!r}", name=recipe.name)
+    return await limit.run(backend, waiting(Retrier(backend, limit.deadline), limit), expired)

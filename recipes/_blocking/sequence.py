@@ -8,11 +8,15 @@ from collections.abc import Iterator
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
-from coord._core.model import DEFAULT
+from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord._core.waiting import mutex
+from coord.ops import Get
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.retry import Retrier, back_off
+from coord.recipes.counter import parse_number
+from coord.recipes.sequence import MAX_BLOCK, _Block
 
 
 class IdSequence(Named):
@@ -41,10 +45,10 @@ class IdSequence(Named):
 
     def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)
-        key = self._key
-        check_int(start, "start")
+        self._last_key = own_range(b"sequences", self._key)
+        self._start = check_int(start, "start")
+        self._salt = secrets.token_bytes(4)  # seeds the backoff jitter
         self._block_size = check_int(block, "block", minimum=1, maximum=MAX_BLOCK)
-        self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
         self._block = PerBackend(client, lambda _: _Block(mutex()))
 
     def next(self, *, timeout: Timeout = DEFAULT) -> int:
@@ -53,11 +57,10 @@ class IdSequence(Named):
         Raises:
             CallTimeout: If the timeout expires. This may leave a gap.
         """
-        deadline = self._deadline(timeout)
-        block = self._block()
+        retrier, block = self._retrier(timeout), self._block()
         with block.mutex:
             if not block.unused:
-                block.unused = run_blocking(self._allocator().reserve(self._block_size, deadline))
+                block.unused = self._reserve(block, self._block_size, retrier)
             found, block.unused = block.unused[0], block.unused[1:]
             return found
 
@@ -68,23 +71,37 @@ class IdSequence(Named):
             UsageError: If `n` is not between 1 and 1,000,000.
             CallTimeout: If the timeout expires. This may leave a gap.
         """
-        count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
-        block = self._block()
+        check_int(n, "n", minimum=1, maximum=MAX_BLOCK)
+        retrier, block = self._retrier(timeout), self._block()
         with block.mutex:
             # Discard the unused IDs, or the next call would return them after larger ones.
             block.unused = range(0)
-            return run_blocking(self._allocator().reserve(count, deadline))
+            return self._reserve(block, n, retrier)
 
     def last(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the last ID reserved by any client, or ``start - 1`` if there is none.
 
         Raises:
-            CallTimeout, Unavailable: If the server is unreachable.
+            CallTimeout: If the server is unreachable.
         """
-        return run_blocking(self._allocator().last(self._deadline(timeout)))
+        return self._last_in((run_blocking(self._retrier(timeout).read(Get(self._last_key)))).first)
 
     __contains__ = None  # otherwise `in` would iterate and consume IDs
 
     def __iter__(self) -> Iterator[int]:
         while True:
             yield self.next()
+
+    def _reserve(self, block: _Block, count: int, retrier: Retrier) -> range:
+        conflicts = 0
+        while True:
+            last = self._last_in(seen := block.seen)
+            swapped, block.seen = run_blocking(retrier.swap(self._last_key, seen, b"%d" % (last + count)))
+            if swapped:
+                return range(last + 1, last + count + 1)
+            # Finding our own value proves nothing, because another client may have written the same number.
+            conflicts += 1
+            run_blocking(back_off(retrier.backend, conflicts, self._salt))
+
+    def _last_in(self, found: KeyValue | None) -> int:
+        return self._start - 1 if found is None else parse_number(found)

@@ -3,45 +3,30 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, seconds
+from coord._core.durations import Duration, Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import ClosedError, UsageError, WaitTimeout
-from coord.recipes._base.client import Named, RecipeClient, client_deadline
+from coord.errors import ClosedError, HistoryLost, UsageError, WaitTimeout
+from coord.recipes._base.client import client_deadline
 from coord.recipes._base.waiting import wait_limit
-from coord.recipes.topic import DEFAULT_KEEP, Publisher, Reader, TopicKeys, TopicMessage
+from coord.recipes.topic import Publisher, Reader, TopicMessage
 
 
-class Subscription:
+class Subscription(Reader):
     """An iterator over the messages of a topic: ``with topic.subscribe() as messages: ...``.
 
     Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.
     """
 
-    def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
-        self._client = client
-        self._keys = keys
-        self._reader = Reader(client._backend, keys, start)
-        self._opened = False
-
     def __repr__(self) -> str:
-        state = "closed" if self._reader.closed else f"position={self.position}"
+        state = "closed" if self._closed else f"position={self.position}"
         return f"<{type(self).__name__} {self._keys.topic!r} {state}>"
-
-    @property
-    def position(self) -> int | None:
-        """The `from_revision` at which a later subscription would resume; None if it is not known yet.
-
-        Store it after processing a message, so that no message is lost if the process exits.
-        """
-        return self._reader.position
 
     def receive(self, *, timeout: Duration | None = None) -> TopicMessage:
         """Return the next message, waiting if necessary.
@@ -56,13 +41,13 @@ class Subscription:
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
         """
-        if self._reader.closed:
+        if self._closed:
             raise ClosedError("the subscription was closed")
         if not self._opened:
             raise UsageError("the subscription is not open; use it in a with block or call open()")
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
-        receiving = self._reader.next(limit.deadline, wait=limit.wait)
+        receiving = self._next(limit.deadline, wait=limit.wait)
         # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
         return run_blocking(limit._replace(wait=True).run(self._client._backend, receiving, expired))
 
@@ -75,7 +60,7 @@ class Subscription:
         try:
             return self.receive()
         except ClosedError:
-            if self._reader.closed:
+            if self._closed:
                 raise StopIteration from None
             raise
 
@@ -85,7 +70,7 @@ class Subscription:
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        run_blocking(self._reader.start(client_deadline(self._client, DEFAULT)))
+        run_blocking(self._start(client_deadline(self._client, DEFAULT)))
         self._opened = True
         return self
 
@@ -97,10 +82,11 @@ class Subscription:
 
     def close(self) -> None:
         """Close the subscription and stop any iteration over it. Closing twice is harmless."""
-        self._reader.close()
+        self._closed = True
+        self._stop_watching()
 
 
-class Topic(Named):
+class Topic(Publisher):
     """A publish/subscribe topic with retained messages: ``client.topic("news").publish("hello")``.
 
     All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
@@ -124,20 +110,6 @@ class Topic(Named):
         hello
     """
 
-    _what = "topic"
-
-    def __init__(
-        self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
-    ) -> None:
-        if keep is not None:
-            check_int(keep, "keep", minimum=1)
-        keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
-        if keep_seconds == 0:
-            raise UsageError("keep_for must be greater than 0, or None for no limit")
-        super().__init__(client, name)
-        self._keys = TopicKeys(name)
-        self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
-
     def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
         """Publish a message and return its revision. Retries never publish it twice.
 
@@ -145,7 +117,11 @@ class Topic(Named):
             CallTimeout: If the server is unreachable. The message was not published.
             OutcomeUnknown: If the response was lost. The message may have been published.
         """
-        return run_blocking(self._publisher.publish(self._client._backend, to_bytes(value), self._deadline(timeout)))
+        try:
+            return run_blocking(self._publish(to_bytes(value), self._retrier(timeout)))
+        except HistoryLost:
+            self._known_revision = 0  # the revisions of another cluster may be smaller
+            raise
 
     def subscribe(self, *, from_revision: int | None = None) -> Subscription:
         """Create a subscription. Use it in a ``with`` block, or call its `open` method.

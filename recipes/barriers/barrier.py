@@ -22,15 +22,14 @@ from typing import Final, NamedTuple
 
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.callables import async_call, async_check_callback
-from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.coroutines import run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
-from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, RangeResult, TxnResult, WatchEvent
 from coord._core.validation import check_int
 from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.keys import looks_like_place, own_range
+from coord.recipes._base.keys import all_of, looks_like_place, own_range
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Waiter
 from coord.recipes._base.waiting import WaitLimit, wait_limit
@@ -41,12 +40,12 @@ MAX_PARTIES: Final = 100
 LEAVE_SECONDS: Final = 1.0
 """How long a party that has timed out may take to break its round."""
 
-WAITING, PASSED, BROKEN = b"waits", b"met", b"broken"
+WAITING: Final = b"waits"
+PASSED: Final = b"met"
+BROKEN: Final = b"broken"
 
 _ROUND: Final = re.compile(rb"round ([0-9]{1,18}): (?:(broken)|([0-9]{1,3}) of ([0-9]{1,3}))")
 _ARRIVAL: Final = re.compile(rb"(waits|met|broken) in round ([0-9]{1,18}) as ([0-9]{1,3})")
-
-Action = Callable[[], Awaitable[object]]
 
 
 class Round(NamedTuple):
@@ -120,169 +119,6 @@ class BarrierState:
         self.incomplete = not self.round.broken and len(self.waiting) != self.round.arrived
 
 
-class StoredBarrier:
-    """The algorithm of a barrier. `AsyncBarrier` documents the errors."""
-
-    def __init__(self, backend: Backend, name: bytes, parties: int) -> None:
-        self._backend = backend
-        self._name = as_text(name)
-        self._parties = parties
-        self._root = own_range(b"cyclic-barriers", name)
-        self._round_key = self._root + b"/round"
-        self._all_keys = Get(self._root + b"/", prefix_end(self._root + b"/"))
-        self._deletions = WatchTarget(self._root + b"/", prefix_end(self._root + b"/"), puts=False)
-
-    async def wait(self, ttl: float, limit: WaitLimit, action: Action | None = None) -> int:
-        """Wait for the other parties, and return the number that arrived earlier."""
-        session = await self._backend.session(ttl, deadline=limit.deadline)
-        retrier = Retrier(self._backend, limit.deadline, session)
-        ticket, call = self._backend.ticket(session, self._root), Waiter()
-        self._backend.hold(ticket, call)
-        try:
-            state = await self._create_key(ticket, retrier)
-            try:
-                return await self._wait(ticket, state, limit, action, retrier)
-            except (CallTimeout, WaitTimeout):
-                return await self._give_up(ticket)
-        finally:
-            await self._backend.withdraw(ticket)
-
-    async def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
-        create = Put(ticket.key, lease=ticket.session.lease)
-        request = Txn((missing(ticket.key),), (create, self._all_keys), (self._all_keys,))
-        return _state_after(await retrier.claim(ticket, request))
-
-    async def _wait(
-        self, ticket: Ticket, state: BarrierState, limit: WaitLimit, action: Action | None, retrier: Retrier
-    ) -> int:
-        own = self._own_arrival(state, ticket)
-        while own.state in (b"", WAITING):
-            if state.incomplete:
-                state = await self._break(state, retrier)
-            elif not own.state:
-                state = await self._arrive(own, state, limit, retrier, has_action=action is not None)
-            elif own.position == self._parties - 1:
-                if action is not None:
-                    ticket.session.check()
-                    await action()  # an exception deletes this party's key, which breaks the round
-                    action = None
-                    if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
-                        retrier.deadline = max(retrier.deadline, self._backend.now() + CALL_SECONDS)
-                state = await self._end_round(state, PASSED, retrier)
-            elif isinstance(outcome := await self._wait_for_outcome(own, state, retrier), Arrival):
-                own = outcome
-                break
-            else:
-                state = await self.read(retrier)
-            own = self._own_arrival(state, ticket)
-        if own.state != PASSED:
-            raise self._broken(own.round)
-        return own.position
-
-    def _own_arrival(self, state: BarrierState, ticket: Ticket) -> Arrival:
-        if ticket.key in state.arrivals:
-            return state.arrivals[ticket.key]
-        ticket.session.check()
-        text = f"barrier {self._name!r}: the key of this party was deleted"
-        raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
-
-    async def _arrive(
-        self, own: Arrival, state: BarrierState, limit: WaitLimit, retrier: Retrier, *, has_action: bool
-    ) -> BarrierState:
-        """Join the current round, or wait for the next one if it is full."""
-        current = state.round
-        if current.broken:
-            raise self._broken(current.number)
-        if current.arrived and current.parties != self._parties:
-            raise UsageError(f"barrier {self._name!r} is in use with {current.parties} parties, got {self._parties}")
-        is_last = current.arrived == self._parties - 1
-        if not is_last:
-            limit.check_may_wait()
-        if current.arrived >= self._parties:
-            await retrier.watch([WatchTarget(self._round_key), self._deletions], state.revision + 1, lambda _: True)
-            return await self.read(retrier)
-        own = own._replace(round=current.number, position=current.arrived)
-        if is_last and not has_action:
-            return await self._end_round(state, PASSED, retrier, last=own)
-        counted = Round(current.number, current.arrived + 1, self._parties)
-        return await self._commit(state, counted, [own], WAITING, retrier)
-
-    async def _end_round(
-        self, state: BarrierState, outcome: bytes, retrier: Retrier, last: Arrival | None = None
-    ) -> BarrierState:
-        parties = [*state.waiting, last] if last else state.waiting
-        return await self._commit(state, Round(state.round.number + 1, 0, self._parties), parties, outcome, retrier)
-
-    async def _break(self, state: BarrierState, retrier: Retrier) -> BarrierState:
-        return await self._commit(state, Round(state.round.number, broken=True), state.waiting, BROKEN, retrier)
-
-    async def _commit(
-        self, state: BarrierState, new_round: Round, parties: list[Arrival], party_state: bytes, retrier: Retrier
-    ) -> BarrierState:
-        """Write the round and the state of `parties` if none of them has changed. Return the state in either case."""
-        same_round = Compare(self._round_key, Attribute.MOD, Relation.EQUAL, state.round.revision)
-        compares = (same_round, *(unchanged(party.item.key, party.item) for party in parties))
-        writes: tuple[Op, ...] = (Put(self._round_key, new_round.encode()), *(p.put(party_state) for p in parties))
-        return _state_after(await retrier.txn(Txn(compares, (*writes, self._all_keys), (self._all_keys,))))
-
-    async def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
-        """Wait until the party's key holds the outcome. Any other result means that a party may be gone."""
-        previous = [WatchTarget(p.item.key, puts=False) for p in state.waiting if p.position == own.position - 1]
-        finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
-
-        def outcome(event: WatchEvent) -> Arrival | bool:
-            if event.kind is EventKind.DELETE:
-                return event.item.key not in finished
-            arrival = parse_arrival(event.item)
-            return arrival.state != WAITING and arrival
-
-        targets = [WatchTarget(own.item.key), *(previous or [self._deletions])]
-        return await retrier.watch(targets, state.revision + 1, outcome)
-
-    def _broken(self, number: int) -> BarrierBroken:
-        return BarrierBroken(f"barrier {self._name!r} is broken", name=self._name, round=number)
-
-    async def _give_up(self, ticket: Ticket) -> int:
-        """Break the round after a timeout. If it has completed in the meantime, return the party's position."""
-        retrier = Retrier(self._backend, self._backend.now() + LEAVE_SECONDS, ticket.session)
-        try:
-            state = await self.read(retrier)
-            while (own := self._own_arrival(state, ticket)).state in (b"", WAITING):
-                if own.state:
-                    state = await self._break(state, retrier)
-                    continue
-                # Once the key is deleted, a delayed request can no longer count this party.
-                sent, delete = self._backend.now(), Delete(ticket.key)
-                response = await retrier.txn(Txn((unchanged(ticket.key, own.item),), (delete,), (self._all_keys,)))
-                if response.succeeded:
-                    self._backend.spent(ticket, sent=sent)
-                    break
-                state = _state_after(response)
-        except CallTimeout as error:
-            raise OutcomeUnknown(f"barrier {self._name!r}: the other parties may or may not have passed") from error
-        if own.state != PASSED:
-            raise BarrierTimeout(f"timed out waiting at barrier {self._name!r}", name=self._name, round=own.round)
-        return own.position
-
-    async def read(self, retrier: Retrier) -> BarrierState:
-        """Return the current state."""
-        keys = await retrier.read(self._all_keys)
-        return BarrierState(keys, keys.header.revision)
-
-    async def reset(self, retrier: Retrier, number: int | None) -> None:
-        """Break the current round and start the next. If `number` is given, do so only in that round."""
-        state = await self.read(retrier)
-        current = state.round.number if number is None else number
-        while state.round.number == current:
-            state = await self._end_round(state, BROKEN, retrier)
-
-    async def abort(self, retrier: Retrier) -> None:
-        """Break the barrier."""
-        state = await self.read(retrier)
-        while not state.round.broken:
-            state = await self._break(state, retrier)
-
-
 def _state_after(response: TxnResult) -> BarrierState:
     return BarrierState(response.range(len(response.results) - 1), response.header.revision)
 
@@ -332,16 +168,20 @@ class AsyncBarrier(Named):
         self._ttl = ttl_seconds(ttl)
         async_check_callback(action)
         self._action = action
+        self._root = own_range(b"cyclic-barriers", self._key)
+        self._round_key = self._root + b"/round"
+        self._all_keys = Get(*all_of(self._root + b"/"))
+        self._deletions = WatchTarget(*all_of(self._root + b"/"), puts=False)
 
     @property
     async def n_waiting(self) -> int:
         """The number of parties currently waiting. This sends a request; await it in asyncio."""
-        return len((await run_async(self._stored.read(self._retrier(DEFAULT)))).waiting)
+        return len((await self._read(self._retrier(DEFAULT))).waiting)
 
     @property
     async def broken(self) -> bool:
         """Whether the barrier is broken. This sends a request; await it in asyncio."""
-        state = await run_async(self._stored.read(self._retrier(DEFAULT)))
+        state = await self._read(self._retrier(DEFAULT))
         return state.round.broken or state.incomplete
 
     async def wait(self, timeout: Duration | None = None) -> int:
@@ -358,8 +198,18 @@ class AsyncBarrier(Named):
             UsageError: If the waiting parties use a different number of parties.
             Exception: Whatever `action` raises. This breaks the barrier.
         """
-        limit = wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
-        return await run_async(self._stored.wait(self._ttl, limit, None if self._action is None else self._call_action))
+        backend, call = self._client._backend, Waiter()
+        limit = wait_limit(backend, self._timeout if timeout is None else timeout)
+        session = await run_async(backend.session(self._ttl, deadline=limit.deadline))
+        retrier, ticket = Retrier(backend, limit.deadline, session), backend.ticket(session, self._root, holder=call)
+        try:
+            state = await self._create_key(ticket, retrier)
+            try:
+                return await self._wait(ticket, state, limit, retrier)
+            except (CallTimeout, WaitTimeout):
+                return await self._give_up(backend, ticket)
+        finally:
+            await run_async(backend.withdraw(ticket))
 
     async def __aenter__(self) -> int:
         return await self.wait()
@@ -378,7 +228,10 @@ class AsyncBarrier(Named):
         Raises:
             CallTimeout: If the server is unreachable. The barrier may have been reset.
         """
-        await run_async(self._stored.reset(self._retrier(timeout), None if error is None else error.round))
+        state = await self._read(retrier := self._retrier(timeout))
+        current = state.round.number if error is None else error.round
+        while state.round.number == current:
+            state = await self._end_round(state, BROKEN, retrier)
 
     async def abort(self, *, timeout: Timeout = DEFAULT) -> None:
         """Break the barrier. Current and future calls to `wait` raise `BarrierBroken` until it is reset.
@@ -386,13 +239,128 @@ class AsyncBarrier(Named):
         Raises:
             CallTimeout: If the server is unreachable. The barrier may have been broken.
         """
-        await run_async(self._stored.abort(self._retrier(timeout)))
+        state = await self._read(retrier := self._retrier(timeout))
+        while not state.round.broken:
+            state = await self._break(state, retrier)
 
-    @property
-    def _stored(self) -> StoredBarrier:
-        return StoredBarrier(self._client._backend, self._key, self.parties)
+    async def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
+        create = Put(ticket.key, lease=ticket.session.lease)
+        request = Txn((missing(ticket.key),), (create, self._all_keys), (self._all_keys,))
+        return _state_after(await run_async(retrier.claim(ticket, request)))
 
-    @async_as_coroutine
-    async def _call_action(self) -> None:
-        if self._action is not None:
-            await async_call(self._action)
+    async def _wait(self, ticket: Ticket, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> int:
+        own, action = self._own_arrival(state, ticket), self._action
+        while own.state in (b"", WAITING):
+            if state.incomplete:
+                state = await self._break(state, retrier)
+            elif not own.state:
+                state = await self._arrive(own, state, limit, retrier)
+            elif own.position == self.parties - 1:
+                if action is not None:
+                    ticket.session.check()
+                    await async_call(action)  # an exception deletes this party's key, which breaks the round
+                    action = None
+                    if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
+                        retrier.deadline = max(retrier.deadline, retrier.backend.now() + CALL_SECONDS)
+                state = await self._end_round(state, PASSED, retrier)
+            elif isinstance(outcome := await self._wait_for_outcome(own, state, retrier), Arrival):
+                own = outcome
+                break
+            else:
+                state = await self._read(retrier)
+            own = self._own_arrival(state, ticket)
+        if own.state != PASSED:
+            raise self._broken(own.round)
+        return own.position
+
+    def _own_arrival(self, state: BarrierState, ticket: Ticket) -> Arrival:
+        if ticket.key in state.arrivals:
+            return state.arrivals[ticket.key]
+        ticket.session.check()
+        text = f"barrier {self.name!r}: the key of this party was deleted"
+        raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
+
+    async def _arrive(self, own: Arrival, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> BarrierState:
+        """Join the current round, or wait for the next one if it is full."""
+        current = state.round
+        if current.broken:
+            raise self._broken(current.number)
+        if current.arrived and current.parties != self.parties:
+            raise UsageError(f"barrier {self.name!r} is in use with {current.parties} parties, got {self.parties}")
+        is_last = current.arrived == self.parties - 1
+        if not is_last:
+            limit.check_may_wait()
+        if current.arrived >= self.parties:
+            await run_async(
+                retrier.watch([WatchTarget(self._round_key), self._deletions], state.revision + 1, lambda _: True)
+            )
+            return await self._read(retrier)
+        own = own._replace(round=current.number, position=current.arrived)
+        if is_last and self._action is None:
+            return await self._end_round(state, PASSED, retrier, last=own)
+        counted = Round(current.number, current.arrived + 1, self.parties)
+        return await self._commit(state, counted, [own], WAITING, retrier)
+
+    async def _end_round(
+        self, state: BarrierState, outcome: bytes, retrier: Retrier, last: Arrival | None = None
+    ) -> BarrierState:
+        parties = [*state.waiting, last] if last else state.waiting
+        return await self._commit(state, Round(state.round.number + 1, 0, self.parties), parties, outcome, retrier)
+
+    async def _break(self, state: BarrierState, retrier: Retrier) -> BarrierState:
+        return await self._commit(state, Round(state.round.number, broken=True), state.waiting, BROKEN, retrier)
+
+    async def _commit(
+        self, state: BarrierState, new_round: Round, parties: list[Arrival], party_state: bytes, retrier: Retrier
+    ) -> BarrierState:
+        """Write the round and the state of `parties` if none of them has changed. Return the state in either case."""
+        same_round = Compare(self._round_key, Attribute.MOD, Relation.EQUAL, state.round.revision)
+        compares = (same_round, *(unchanged(party.item.key, party.item) for party in parties))
+        writes: tuple[Op, ...] = (Put(self._round_key, new_round.encode()), *(p.put(party_state) for p in parties))
+        return _state_after(await run_async(retrier.txn(Txn(compares, (*writes, self._all_keys), (self._all_keys,)))))
+
+    async def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
+        """Wait until the party's key holds the outcome. Any other result means that a party may be gone."""
+        previous = [WatchTarget(p.item.key, puts=False) for p in state.waiting if p.position == own.position - 1]
+        finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
+
+        def outcome(event: WatchEvent) -> Arrival | bool:
+            if event.kind is EventKind.DELETE:
+                return event.item.key not in finished
+            arrival = parse_arrival(event.item)
+            return arrival.state != WAITING and arrival
+
+        targets = [WatchTarget(own.item.key), *(previous or [self._deletions])]
+        return await run_async(retrier.watch(targets, state.revision + 1, outcome))
+
+    def _broken(self, number: int) -> BarrierBroken:
+        return BarrierBroken(f"barrier {self.name!r} is broken", name=self.name, round=number)
+
+    async def _give_up(self, backend: Backend, ticket: Ticket) -> int:
+        """Break the round after a timeout. If it has completed in the meantime, return the party's position."""
+        retrier = Retrier(backend, backend.now() + LEAVE_SECONDS, ticket.session)
+        try:
+            state = await self._read(retrier)
+            while (own := self._own_arrival(state, ticket)).state in (b"", WAITING):
+                if own.state:
+                    state = await self._break(state, retrier)
+                    continue
+                # Once the key is deleted, a delayed request can no longer count this party.
+                sent, delete = backend.now(), Delete(ticket.key)
+                response = await run_async(
+                    retrier.txn(Txn((unchanged(ticket.key, own.item),), (delete,), (self._all_keys,)))
+                )
+                if response.succeeded:
+                    backend.spent(ticket, sent=sent)
+                    break
+                state = _state_after(response)
+        except CallTimeout as error:
+            raise OutcomeUnknown(f"barrier {self.name!r}: the other parties may or may not have passed") from error
+        if own.state != PASSED:
+            raise BarrierTimeout(f"timed out waiting at barrier {self.name!r}", name=self.name, round=own.round)
+        return own.position
+
+    async def _read(self, retrier: Retrier) -> BarrierState:
+        """Return the current state."""
+        keys = await run_async(retrier.read(self._all_keys))
+        return BarrierState(keys, keys.header.revision)

@@ -14,20 +14,21 @@ call has ended.
 from __future__ import annotations
 
 import threading
+from functools import partial
 from typing import Final, Self
 
-from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._core.backend import Ticket, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, at_least_zero, timeout_seconds, ttl_seconds
-from coord._core.keys import as_text, prefix_end
+from coord._core.keys import as_text
 from coord._core.model import WatchEvent
 from coord._core.validation import check_int
-from coord.errors import LeaseLost, NotOwner, UsageError, WaitTimeout
+from coord.errors import LeaseLost, NotOwner, UsageError
 from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing, unchanged
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.keys import own_range
+from coord.recipes._base.keys import all_of, own_range
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes._base.waiting import WaitLimit, wait_on
 from coord.recipes.barriers.barrier import MAX_PARTIES
 
 _WAITING: Final = b"waits for "
@@ -47,23 +48,36 @@ class Participant:
         self.group = b""
 
 
-class StoredDoubleBarrier:
+class DoubleBarrierBase(Named):
     """The algorithm of a double barrier. `AsyncDoubleBarrier` documents the errors."""
 
-    def __init__(self, backend: Backend, name: bytes, parties: int) -> None:
-        self._backend = backend
-        self._name = as_text(name)
-        self._parties = parties
-        self._waiting = b"%s%d" % (_WAITING, parties)
-        self._root = own_range(b"double-barriers", name)
-        self._range = (self._root + b"/", prefix_end(self._root + b"/"))
+    _what = "double barrier"
 
-    async def enter(self, ttl: float, limit: WaitLimit) -> Participant:
+    def __init__(
+        self,
+        client: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        *,
+        ttl: Duration = 10,
+        timeout: Duration | None = None,
+    ) -> None:
+        super().__init__(client, name)
+        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self._ttl = ttl_seconds(ttl)
+        self._timeout = timeout_seconds(at_least_zero(timeout), None)
+        self._party: Participant | None = None
+        self._entering = threading.Lock()  # only ever acquired without blocking
+        self._waiting = b"%s%d" % (_WAITING, parties)
+        self._root = own_range(b"double-barriers", self._key)
+        self._range = all_of(self._root + b"/")
+
+    async def _enter(self, retrier: Retrier, limit: WaitLimit) -> Participant:
         """Wait until a group is complete. On failure, no key is left behind."""
-        session = await self._backend.session(ttl, deadline=limit.deadline)
-        retrier, ticket = Retrier(self._backend, limit.deadline, session), self._backend.ticket(session, self._root)
+        retrier.session = session = await retrier.backend.session(self._ttl, deadline=limit.deadline)
+        ticket = retrier.backend.ticket(session, self._root)
         party, key = Participant(ticket), ticket.key
-        self._backend.hold(ticket, party)
+        retrier.backend.hold(ticket, party)
         try:
             await retrier.claim(ticket, Txn((missing(key),), (Put(key, lease=session.lease),), (Get(key),)))
             unmarked = Compare(key, Attribute.VERSION, Relation.EQUAL, 1)
@@ -73,7 +87,7 @@ class StoredDoubleBarrier:
             session.check()
             return party
         except BaseException:
-            await self._backend.withdraw(ticket)
+            await retrier.backend.withdraw(ticket)
             raise
 
     async def _try_enter(self, ticket: Ticket, limit: WaitLimit, retrier: Retrier) -> bytes:
@@ -82,16 +96,16 @@ class StoredDoubleBarrier:
         own = next((item for item in seen.items if item.key == ticket.key), None)
         if own is None:
             ticket.session.check()
-            text = f"double barrier {self._name!r}: the key of this party was deleted"
+            text = f"double barrier {self.name!r}: the key of this party was deleted"
             raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
         if own.value.startswith(_ADMITTED):
             return own.value
         waiting = [item for item in seen.items if item.value.startswith(_WAITING)]
         if other := next((item.value for item in waiting if item.value != self._waiting), None):
             stored = as_text(other.removeprefix(_WAITING))
-            raise UsageError(f"double barrier {self._name!r} is in use with {stored} parties, got {self._parties}")
-        if len(waiting) >= self._parties:
-            group = waiting[: self._parties]
+            raise UsageError(f"double barrier {self.name!r} is in use with {stored} parties, got {self.parties}")
+        if len(waiting) >= self.parties:
+            group = waiting[: self.parties]
             value = _ADMITTED + group[-1].key.rpartition(b"/")[2]
             compares = tuple(unchanged(item.key, item) for item in group)
             await retrier.txn(Txn(compares, tuple(Put(item.key, value, ignore_lease=True) for item in group)))
@@ -100,13 +114,12 @@ class StoredDoubleBarrier:
         change = await retrier.watch([WatchTarget(ticket.key)], seen.header.revision + 1, lambda event: event.item)
         return change.value if change is not None and change.value.startswith(_ADMITTED) else b""
 
-    async def leave(self, party: Participant, limit: WaitLimit) -> None:
+    async def _leave(self, party: Participant, retrier: Retrier, limit: WaitLimit) -> None:
         """Leave, and wait until the rest of the group has left or died."""
         try:
             party.ticket.session.check()
         finally:
-            await self._backend.withdraw(party.ticket)
-        retrier = Retrier(self._backend, limit.deadline)
+            await retrier.backend.withdraw(party.ticket)
 
         def all_left(event: WatchEvent) -> bool:
             others.discard(event.item.key)
@@ -122,7 +135,7 @@ class StoredDoubleBarrier:
                 return
 
 
-class AsyncDoubleBarrier(Named):
+class AsyncDoubleBarrier(DoubleBarrierBase):
     """Makes N parties enter and leave a block together: ``async with client.double_barrier("round", 3): ...``.
 
     Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
@@ -145,24 +158,6 @@ class AsyncDoubleBarrier(Named):
         1
     """
 
-    _what = "double barrier"
-
-    def __init__(
-        self,
-        client: RecipeClient,
-        name: str | bytes,
-        parties: int,
-        *,
-        ttl: Duration = 10,
-        timeout: Duration | None = None,
-    ) -> None:
-        super().__init__(client, name)
-        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
-        self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout_seconds(at_least_zero(timeout), None)
-        self._party: Participant | None = None
-        self._entering = threading.Lock()  # only ever acquired without blocking
-
     async def enter(self, timeout: Duration | None = None) -> None:
         """Wait until the group is complete.
 
@@ -176,9 +171,7 @@ class AsyncDoubleBarrier(Named):
         try:
             if not acquired or self._party is not None:
                 raise UsageError(f"{self!r} has already been entered; each party needs its own object")
-            limit = self._limit(timeout)
-            entering = self._stored.enter(self._ttl, limit)
-            self._party = await run_async(limit.run(self._client._backend, entering, self._timed_out))
+            self._party = await run_async(wait_on(self, self._timeout if timeout is None else timeout, self._enter))
         finally:
             if acquired:
                 self._entering.release()
@@ -192,11 +185,11 @@ class AsyncDoubleBarrier(Named):
             LeaseLost: If the lease was lost, so the others may have left without waiting for this party.
             CallTimeout: If the server is unreachable.
         """
-        limit = self._limit(timeout)
+        limit = self._timeout if timeout is None else timeout_seconds(at_least_zero(timeout), None)
         party, self._party = self._party, None
         if party is None:
             raise NotOwner(f"{self!r} has not been entered")
-        await run_async(limit.run(self._client._backend, self._stored.leave(party, limit), self._timed_out))
+        await run_async(wait_on(self, limit, partial(self._leave, party)))
 
     async def __aenter__(self) -> Self:
         await self.enter()
@@ -208,13 +201,3 @@ class AsyncDoubleBarrier(Named):
         elif (party := self._party) is not None:
             self._party = None
             await run_async(self._client._backend.withdraw(party.ticket))
-
-    @property
-    def _stored(self) -> StoredDoubleBarrier:
-        return StoredDoubleBarrier(self._client._backend, self._key, self.parties)
-
-    def _limit(self, timeout: Duration | None) -> WaitLimit:
-        return wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
-
-    def _timed_out(self) -> WaitTimeout:
-        return WaitTimeout(f"timed out waiting at double barrier {self.name!r}", name=self.name)

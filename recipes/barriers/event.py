@@ -10,46 +10,29 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from coord._core.backend import Backend, WatchTarget
+from coord._core.backend import WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import WaitTimeout
-from coord.ops import Get, Put, Txn, unchanged
+from coord.ops import Get
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.eager import AsyncOrderedCalls
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes._base.waiting import WaitLimit, wait_on
 
 SET: Final = b"set"
 CLEAR: Final = b"clear"
 
 
-async def write_state(key: bytes, state: bytes, retrier: Retrier) -> None:
-    """Write a key in such a way that no delayed request can overwrite it.
-
-    Every write compares the revision that it read, and is sent even if the value does not change. This invalidates all
-    earlier requests.
-
-    Raises:
-        CallTimeout: If the deadline passes. The key may have been written.
-    """
-    found = (await retrier.read(Get(key))).first
-    while True:
-        response = await retrier.txn(Txn((unchanged(key, found),), (Put(key, state),), (Get(key),)))
-        found = None if response.succeeded else response.range(0).first
-        if response.succeeded or (found is not None and found.value == state):
-            return
-
-
-async def wait_for_key(backend: Backend, key: bytes, condition: Callable[[KeyValue], bool], limit: WaitLimit) -> None:
+async def wait_for_key(key: bytes, condition: Callable[[KeyValue], bool], retrier: Retrier, limit: WaitLimit) -> None:
     """Wait until a key exists and satisfies `condition`, however briefly.
 
     Raises:
         WaitTimeout, CallTimeout: If the timeout expires.
     """
-    retrier, target = Retrier(backend, limit.deadline), WatchTarget(key, deletes=False)
+    target = WatchTarget(key, deletes=False)
     while True:
         seen = await retrier.read(Get(key))
         if seen.first is not None and condition(seen.first):
@@ -125,14 +108,11 @@ class AsyncEvent(Named):
             CallTimeout: If the server is unreachable.
         """
         await self._writes.flush()
-        backend = self._client._backend
-        limit = wait_limit(backend, timeout)
-        expired = partial(WaitTimeout, f"timed out waiting for event {self.name!r}")
         try:
-            await run_async(limit.run(backend, wait_for_key(backend, self._state_key, is_set, limit), expired))
+            await run_async(wait_on(self, timeout, partial(wait_for_key, self._state_key, is_set)))
         except WaitTimeout:
             return False
         return True
 
     async def _write(self, state: bytes, timeout: Timeout) -> None:
-        await run_async(write_state(self._state_key, state, self._retrier(timeout)))
+        await run_async(self._retrier(timeout).overwrite(self._state_key, state))

@@ -7,7 +7,6 @@ decrement also writes ``coord/latches/<name>/done``, which is the only key that 
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Final
 
 from coord._core.backend import Backend
@@ -15,12 +14,12 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
-from coord.errors import UsageError, WaitTimeout
+from coord.errors import UsageError
 from coord.ops import Get, Put
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes._base.waiting import WaitLimit, wait_on
 from coord.recipes.barriers.event import wait_for_key
 from coord.recipes.counter import SharedNumber
 
@@ -42,10 +41,10 @@ class StoredLatch(SharedNumber):
         """Count down exactly once, and return the new count."""
         return (await self.change(lambda count: max(0, count - steps) if count else None, deadline)).value
 
-    async def wait_for_zero(self, limit: WaitLimit) -> None:
+    async def wait_for_zero(self, retrier: Retrier, limit: WaitLimit) -> None:
         """Wait until the count is 0."""
-        if self._value((await Retrier(self._backend, limit.deadline).read(Get(self._key))).first):
-            await wait_for_key(self._backend, self._root + b"/done", lambda _item: True, limit)
+        if self._value((await retrier.read(Get(self._key))).first):
+            await wait_for_key(self._root + b"/done", lambda _item: True, retrier, limit)
 
     def _writes(self, value: int) -> tuple[Put, ...]:
         count = Put(self._key, b"%d of %d" % (value, self._start))
@@ -107,9 +106,7 @@ class AsyncLatch(Named):
             UsageError: If the latch has a different initial count.
             CallTimeout: If the server is unreachable.
         """
-        limit = wait_limit(self._client._backend, timeout)
-        expired = partial(WaitTimeout, f"timed out waiting for latch {self.name!r}", name=self.name)
-        await run_async(limit.run(self._client._backend, self._stored.wait_for_zero(limit), expired))
+        await run_async(wait_on(self, timeout, self._stored.wait_for_zero))
 
     async def count(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current count.

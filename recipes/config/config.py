@@ -7,11 +7,10 @@ does not match the model is reported but never applied.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from collections.abc import Callable, Mapping
-from functools import cached_property
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.backend import Backend
@@ -22,10 +21,11 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, Default
 from coord._core.validation import check_int
 from coord._core.waiting import AsyncMailbox, async_in_thread
-from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
+from coord.errors import ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.names import check_text, check_text_mapping
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
 from coord.recipes.config.history import (
@@ -37,7 +37,7 @@ from coord.recipes.config.history import (
     read_history,
     text_differences,
 )
-from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields, key_ranges_of
+from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
 from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
@@ -50,7 +50,7 @@ from coord.recipes.config.rollout import (
     visible_texts,
 )
 from coord.recipes.config.schema import UNTYPED, Record, find_field, schema_of
-from coord.recipes.config.sources import MODEL_ORIGIN, Layer, Layers, read_defaults, read_environment, read_file
+from coord.recipes.config.sources import MODEL_ORIGIN, Layers, read_layers
 from coord.recipes.config.state import ConfigChange, ConfigMirror, ConfigState, PendingChange
 from coord.recipes.config.update import (
     AppliedChange,
@@ -137,7 +137,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     ) -> None:
         check_int(keep, "keep", minimum=1)
         async_check_callback(on_change)
-        self._keys = key_ranges_of(prefix)
+        self._keys = KeyRanges(prefix)
         self._model = model
         self._schema = schema_of(model)
         self._sources = (defaults, file, env_prefix)
@@ -145,9 +145,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         self._author = None if author is None else check_text(author, "author")
         self._on_change = on_change
         self._process = this_process(id, labels)
-        self._unknown_fields: set[str] = set()
         self._has_consumer = cache is not None or on_change is not None
-        self._saved_texts: Mapping[str, str] | None = None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
         self._file = None if cache is None else StateFile(cache, self.prefix, logger)
@@ -222,25 +220,16 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     # --- following
 
-    @cached_property
+    @functools.cached_property
     def _layers(self) -> Layers:
-        (defaults, file, env_prefix), schema = self._sources, self._schema
-        below: list[Layer] = []
-        if defaults is not None:
-            below.append(read_defaults(defaults, schema))
-        if file is not None:
-            below.append(read_file(file, schema))
-        if env_prefix is not None:
-            below.append(read_environment(env_prefix, schema))
-        return Layers(self._model, schema, tuple(below), self._warn_unknown_field)
+        text = "%s: the stored key %r is not a field of the model and is ignored"
+        warn_once = functools.cache(functools.partial(logger.warning, text, self._label))
+        return Layers(self._model, self._schema, read_layers(self._schema, *self._sources), warn_once)
 
-    def _warn_unknown_field(self, path: str) -> None:
-        if path not in self._unknown_fields:
-            self._unknown_fields.add(path)
-            logger.warning("%s: the stored key %r is not a field of the model and is ignored", self._label, path)
-
-    def _restore(self, follower: ConfigMirror[T]) -> Path | None:
-        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
+    def _restore(self, follower: ConfigMirror[T]) -> str:
+        if follower.snapshot.valid:
+            return "the values of the parent process"
+        return "" if self._file is None else self._file.load(follower.restore)
 
     def _follow(self) -> ConfigMirror[T]:
         follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
@@ -256,16 +245,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
         A forked child falls back to its parent's state, any other process to the cache file.
         """
-        try:
-            await run_async(super()._begin(follower, deadline))
-        except CallTimeout as late:
-            if not follower.snapshot.valid:
-                raise
-            logger.warning("%s: using the values of the parent process: %s", self._label, late.__cause__ or late)
-        error = follower.snapshot.error
-        if follower.snapshot.valid or error is None:
-            return
-        if not self._restore(follower):
+        await run_async(super()._begin(follower, deadline))
+        if (error := follower.snapshot.error) is not None and not self._restore(follower):
             raise error
 
     async def _consume(self, following: FollowTask[ConfigMirror[T]], news: AsyncMailbox, backend: Backend) -> None:
@@ -285,11 +266,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 pending.succeeded()
 
     def _save_state(self, following: FollowTask[ConfigMirror[T]]) -> None:
-        state = following.follower.snapshot
-        if self._file is None or state.stale or state.texts is self._saved_texts:
-            return
-        if self._file.save(dict(state.texts), state.revision):
-            self._saved_texts = state.texts
+        if self._file is not None and not (state := following.follower.snapshot).stale:
+            self._file.save(dict(state.texts), state.revision)
 
     # --- changing
 
@@ -328,7 +306,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
-        found = await run_async(read_snapshot(self._client._backend, self._keys, deadline))
+        found = await run_async(read_snapshot(self._keys, Retrier(self._client._backend, deadline)))
         return StoredConfig(found.revision, found.texts)
 
     async def update_stored(
@@ -348,12 +326,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             UsageError: If a path or a value is invalid.
             CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
-
-        def transform(found: Snapshot) -> Mapping[str, str]:
-            self._check_unchanged(found, if_revision)
-            return self._validated(apply_texts(found.texts, texts))
-
-        return await self._apply(transform, timeout)
+        return await self._write_texts(lambda stored: apply_texts(stored, texts), if_revision, timeout)
 
     async def rollback(
         self, revision: int, *, if_revision: int | None = None, timeout: Timeout = DEFAULT
@@ -370,18 +343,19 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(await self.history(timeout=timeout), revision).texts
+        return await self._write_texts(lambda _: goal, if_revision, self._left(deadline))
 
-        def transform(found: Snapshot) -> Mapping[str, str]:
-            self._check_unchanged(found, if_revision)
-            return self._validated(goal)
+    async def _write_texts(
+        self, change: Callable[[Texts], Texts], since: int | None, timeout: Timeout
+    ) -> ConfigChange[T]:
+        def transform(found: Snapshot) -> Texts:
+            if since is not None and found.last_modified > since:
+                message = f"{self._label} has changed since revision {since}"
+                newer = self._keys.field_texts(each for each in found.items.values() if each.mod_revision > since)
+                raise ConfigConflict(message, fields=tuple(newer), revision=found.last_modified)
+            return self._validated(change(found.texts))
 
-        return await self._apply(transform, self._left(deadline))
-
-    def _check_unchanged(self, found: Snapshot, revision: int | None) -> None:
-        if revision is not None and found.last_modified > revision:
-            message = f"{self._label} has changed since revision {revision}"
-            newer = self._keys.field_texts(each for each in found.items.values() if each.mod_revision > revision)
-            raise ConfigConflict(message, fields=tuple(newer), revision=found.last_modified)
+        return await self._apply(transform, timeout)
 
     async def rollout(
         self,
@@ -447,15 +421,13 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """
         history = await self.history(timeout=timeout)
         old = find_entry(history, before).texts
-        if after is not None:
-            return text_differences(old, find_entry(history, after).texts)
-        now = await self.stored(timeout=timeout)
-        return text_differences(old, now.texts)
+        new = await self.stored(timeout=timeout) if after is None else find_entry(history, after)
+        return text_differences(old, new.texts)
 
     async def _apply(self, transform: Transform, timeout: Timeout) -> ConfigChange[T]:
         """Write a change, and wait until `current` reflects it or the timeout expires."""
         deadline = client_deadline(self._client, timeout)
-        update = Update(self._client._backend, self._keys, new_metadata(self._author), self._keep, deadline)
+        update = Update(self._keys, new_metadata(self._author), self._keep, Retrier(self._client._backend, deadline))
         applied = await run_async(update.apply(transform))
         if self._following is not None:
             await self._wait_until_shown(applied.revision, deadline)
@@ -491,30 +463,25 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 'timeout= limits the duration of update(); to change a field of that name: update({"timeout": …})'
             )
         if callable(changes):
-            function = changes
-
-            def computed(found: Snapshot) -> Mapping[str, str]:
-                current = self._layers.build(found.texts).value
-                values = requested_values(function(current), current, self._schema)
-                return self._validated(apply_changes(found.texts, values, self._schema), values)
-
-            return computed
+            return functools.partial(self._computed, changes)
         values = requested_values(fields if changes is None else changes, None, self._schema)
         base = None if self._following is None else self._state()
 
-        def transform(found: Snapshot) -> Mapping[str, str]:
-            if base is not None and base.stored_revision:
-                others = changed_fields(self._keys.field_texts(base.items.values()), found.texts)
-                if others:
-                    text = f"{self._label} was changed by another client: {', '.join(others)}"
-                    raise ConfigConflict(text, fields=others, revision=found.last_modified)
+        def transform(found: Snapshot) -> Texts:
+            seen = self._keys.field_texts(base.items.values()) if base and base.stored_revision else found.texts
+            if others := changed_fields(seen, found.texts):
+                text = f"{self._label} was changed by another client: {', '.join(others)}"
+                raise ConfigConflict(text, fields=others, revision=found.last_modified)
             return self._validated(apply_changes(found.texts, values, self._schema), values)
 
         return transform
 
-    def _rollout_transform(
-        self, changes: Mapping[str, Any] | None, percent: float | None, labels: Labels, raw: bool
-    ) -> Transform:
+    def _computed(self, function: Callable[[Any], Any], found: Snapshot) -> Texts:
+        current = self._layers.build(found.texts).value
+        values = requested_values(function(current), current, self._schema)
+        return self._validated(apply_changes(found.texts, values, self._schema), values)
+
+    def _rollout_transform(self, changes: Values, percent: float | None, labels: Labels, raw: bool) -> Transform:
         """Build the transform that starts a rollout or retargets the current one."""
         percent = None if percent is None else check_percent(percent)
         labels = None if labels is None else check_text_mapping(labels, "labels")
@@ -530,13 +497,10 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
         return transform
 
-    def _validated(
-        self, texts: Mapping[str, str], requested: Values = None, staged: Values = None
-    ) -> Mapping[str, str]:
+    def _validated(self, texts: Texts, requested: Values = None, staged: Values = None) -> Texts:
         """Return the raw values if they are valid both with and without the staged ones."""
         self._layers.check(texts, requested or {})
-        rollout = parse_rollout(texts.get(ROLLOUT_PATH))
-        if rollout is not None:
+        if (rollout := parse_rollout(texts.get(ROLLOUT_PATH))) is not None:
             try:
                 self._layers.check(rollout._apply_to(texts), staged or {})
             except ConfigInvalid as error:

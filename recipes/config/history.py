@@ -15,9 +15,9 @@ from coord._core.model import KeyValue
 from coord.errors import RevisionNotFound
 from coord.ops import Get
 from coord.recipes._base.frozen import freeze_fields
-from coord.recipes._base.records import PARSE_ERRORS, none_if_invalid
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
-from coord.recipes.config.keys import KeyRanges, changed_fields
+from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +69,7 @@ def new_metadata(author: str | None) -> ChangeMetadata:
     return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {socket.gethostname()}", time.time())
 
 
-def encode_entry(
-    metadata: ChangeMetadata, changed: Iterable[str], texts: Mapping[str, str], found_at: int = 0
-) -> bytes:
+def encode_entry(metadata: ChangeMetadata, changed: Iterable[str], texts: Texts, found_at: int = 0) -> bytes:
     """Serialize a history entry.
 
     `found_at` is the revision at which a state written without coord was read. All other entries use the revision of
@@ -80,7 +78,7 @@ def encode_entry(
     facts = asdict(metadata) | {"time": round(metadata.time, 3), "changed": sorted(changed), "state": dict(texts)}
     if found_at:
         facts |= {"id": "", "author": "", "found": found_at}
-    return json.dumps(facts, separators=(",", ":")).encode()
+    return encode_json(facts)
 
 
 @none_if_invalid
@@ -94,12 +92,10 @@ def parse_entry(item: KeyValue) -> HistoryEntry | None:
     return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), dict(texts))
 
 
+@none_if_invalid
 def is_written_by(item: KeyValue, metadata: ChangeMetadata) -> bool:
     """Return whether this history entry was written by the change with this metadata."""
-    try:
-        return bool(json.loads(item.value)["id"] == metadata.id)
-    except PARSE_ERRORS:
-        return False
+    return bool(json.loads(item.value)["id"] == metadata.id)
 
 
 async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None) -> tuple[HistoryEntry, ...]:

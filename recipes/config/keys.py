@@ -3,44 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final
-from urllib.parse import quote
 
-from coord._core.keys import prefix_end, to_bytes
+from coord._core.keys import to_bytes
 from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.recipes._base.keys import ROOT, is_reserved
+from coord.recipes._base.keys import all_of, is_reserved, own_range
 from coord.recipes._base.records import none_if_invalid
 
-HISTORY_PREFIX: Final = ROOT + b"config/"
 ROLLOUT_PATH: Final = "/rollout"
 """The path under which a staged rollout is stored. It cannot collide with a field, whose path has no empty segment."""
 
 _DIGITS: Final = 16
 
 
-@dataclass(frozen=True, slots=True)
+Texts = Mapping[str, str]
+"""The raw value of each stored field, by path."""
+
+
 class KeyRanges:
-    """The two key ranges of a configuration.
+    """The two key ranges of the configuration with this prefix. A trailing slash is added if it is missing.
 
     Attributes:
         prefix: The prefix of the field keys.
+        end: The end of their range.
         history: The prefix of the history keys.
+        history_end: The end of their range.
+
+    Raises:
+        UsageError: If the prefix is empty or reserved.
     """
 
-    prefix: bytes
-    history: bytes
-
-    @property
-    def end(self) -> bytes:
-        """End of the range of fields."""
-        return prefix_end(self.prefix)
-
-    @property
-    def history_end(self) -> bytes:
-        """End of the range of history entries, whose keys end in digits."""
-        return self.history + b":"
+    def __init__(self, prefix: str | bytes) -> None:
+        self.prefix, self.end = all_of(to_bytes(prefix).rstrip(b"/") + b"/")
+        if self.prefix == b"/":
+            raise UsageError("prefix must not be empty")
+        if is_reserved(self.prefix):
+            raise UsageError(f"invalid prefix {prefix!r}: names under coord/ are reserved")
+        self.history = own_range(b"config", self.prefix) + b"/"
+        self.history_end = self.history + b":"  # the keys end in digits
 
     def field_key(self, path: str) -> bytes:
         """Return the key of a field."""
@@ -72,20 +73,6 @@ class KeyRanges:
         """Return the number of a history entry, or 0 for any other key."""
         digits = key.removeprefix(self.history)
         return int(digits) if len(digits) == _DIGITS and digits.isdigit() else 0
-
-
-def key_ranges_of(prefix: str | bytes) -> KeyRanges:
-    """Return the key ranges of the configuration with this prefix, adding a trailing slash if needed.
-
-    Raises:
-        UsageError: If the prefix is empty or reserved.
-    """
-    found = to_bytes(prefix).rstrip(b"/") + b"/"
-    if found == b"/":
-        raise UsageError("prefix must not be empty")
-    if is_reserved(found):
-        raise UsageError(f"invalid prefix {prefix!r}: names under coord/ are reserved")
-    return KeyRanges(found, HISTORY_PREFIX + quote(found, safe="").encode() + b"/")
 
 
 def changed_fields(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[str, ...]:

@@ -17,8 +17,8 @@ from coord._core.validation import check_number
 from coord.errors import ConfigConflict, UsageError
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.names import check_text, check_text_mapping
-from coord.recipes._base.records import none_if_invalid
-from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields
+from coord.recipes._base.records import encode_json, none_if_invalid
+from coord.recipes.config.keys import ROLLOUT_PATH, Texts, changed_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,9 @@ def this_process(name: str | None, labels: Mapping[str, str] | None) -> Process:
     Raises:
         UsageError: If an argument is invalid.
     """
-    if name is not None:
-        check_text(name, "id")
-    return Process(name or socket.gethostname(), check_text_mapping(labels, "labels"))
+    return Process(
+        socket.gethostname() if name is None else check_text(name, "id"), check_text_mapping(labels, "labels")
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,8 +78,9 @@ class Rollout:
 
     def _encode(self) -> str:
         """Serialize the rollout."""
-        facts = {"id": self.id, "percent": self.percent, "labels": dict(self.labels), "fields": dict(self.fields)}
-        return json.dumps(facts, separators=(",", ":"))
+        return encode_json(
+            {"id": self.id, "percent": self.percent, "labels": self.labels, "fields": self.fields}
+        ).decode()
 
 
 @none_if_invalid
@@ -115,12 +116,8 @@ def visible_texts(process: Process, texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def start_rollout(
-    texts: Mapping[str, str],
-    goal: Mapping[str, str],
-    name: str,
-    percent: float | None,
-    labels: Mapping[str, str] | None,
-) -> dict[str, str]:
+    texts: Texts, goal: Texts, name: str, percent: float | None, labels: Mapping[str, str] | None
+) -> Texts:
     """Return the raw values with a new rollout that stages every field in which `goal` differs.
 
     Raises:
@@ -176,7 +173,6 @@ def current_rollout(texts: Mapping[str, str]) -> Rollout:
     Raises:
         ConfigConflict: If there is none.
     """
-    rollout = parse_rollout(texts.get(ROLLOUT_PATH))
-    if rollout is None:
+    if (rollout := parse_rollout(texts.get(ROLLOUT_PATH))) is None:
         raise ConfigConflict("no rollout is in progress")
     return rollout

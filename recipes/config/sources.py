@@ -109,6 +109,12 @@ def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any]) -> list[st
     return [path for path in below if path in records or any(parent in layer for parent in parent_paths(path))]
 
 
+def read_layers(schema: Record, *sources: Any) -> tuple[Layer, ...]:
+    """Build the layers for the defaults, the file and the environment prefix, omitting those that are None."""
+    readers = (read_defaults, read_file, read_environment)
+    return tuple(read(source, schema) for read, source in zip(readers, sources, strict=True) if source is not None)
+
+
 def read_defaults(defaults: Any, schema: Record) -> Layer:
     """Build a layer from a mapping or a model instance.
 

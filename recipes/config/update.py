@@ -12,10 +12,9 @@ own entry in the history before it retries. A duplicate or delayed request there
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from coord._core.backend import Backend
 from coord._core.model import Default, KeyValue, RangeResult
 from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
@@ -154,13 +153,13 @@ Transform = Callable[[Snapshot], Mapping[str, str]]
 """Computes the new raw values from a snapshot, or raises an exception to cancel the change."""
 
 
-async def read_snapshot(backend: Backend, keys: KeyRanges, deadline: float | None) -> Snapshot:
+async def read_snapshot(keys: KeyRanges, retrier: Retrier) -> Snapshot:
     """Read the stored configuration.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
-    found = await Retrier(backend, deadline).txn(Txn(then=_read_operations(keys)))
+    found = await retrier.txn(Txn(then=_read_operations(keys)))
     return _snapshot(keys, found.range(0), found.range(1))
 
 
@@ -173,26 +172,23 @@ def _snapshot(keys: KeyRanges, fields: RangeResult, history: RangeResult) -> Sna
     return Snapshot(fields.header.revision, items, keys.field_texts(fields.items), history.first)
 
 
+@dataclass
 class Update:
     """A single change to a configuration. The module docstring describes the algorithm.
 
     Args:
-        backend: The backend for all requests.
         keys: Where the configuration is stored.
         metadata: The author of the change, and the ID that identifies it in the history.
         keep: The number of history entries to keep.
-        deadline: When to give up, or None for no limit.
+        retrier: Sends the requests.
     """
 
-    def __init__(
-        self, backend: Backend, keys: KeyRanges, metadata: ChangeMetadata, keep: int, deadline: float | None
-    ) -> None:
-        self._keys = keys
-        self._metadata = metadata
-        self._keep = keep
-        self._retrier = Retrier(backend, deadline)
-        # Requests that may have been applied or may still be, each with its history entry number.
-        self._attempts: list[tuple[int, AppliedChange]] = []
+    _keys: KeyRanges
+    _metadata: ChangeMetadata
+    _keep: int
+    _retrier: Retrier
+    # Requests that may have been applied or may still be, each with its history entry number.
+    _attempts: list[tuple[int, AppliedChange]] = field(default_factory=list)
 
     async def apply(self, transform: Transform) -> AppliedChange:
         """Write the raw values that `transform` returns. It is called again after a concurrent write.
@@ -211,7 +207,7 @@ class Update:
 
     async def _apply(self, transform: Transform) -> AppliedChange:
         retrier = self._retrier
-        seen = await read_snapshot(retrier.backend, self._keys, retrier.deadline)
+        seen = await read_snapshot(self._keys, retrier)
         while (texts := transform(seen)) != seen.texts or self._attempts:
             number = self._next_number(seen)
             answer, in_doubt = await retrier.resolve(self._request(seen, texts, number), in_doubt=retrier.in_doubt)

@@ -190,6 +190,7 @@ class ShardBase(GuardBase):
     def _retire(self) -> bool:
         """End ownership locally, before the key is deleted. Return False if it had already ended."""
         if not self._released:
+            self._loss_cause = self.cause
             self._interrupt()  # signal the code that is working on the shard
         return self._finish("released")
 

@@ -58,7 +58,8 @@ class UniqueRuns(Generic[G]):
         if not options.wait and (await Retrier(self._backend, options.deadline).read(Get(self._done))).items:
             raise self._already_done()
         prepare = functools.partial(self._wait_for_next_period, wait=options.wait)
-        return (await take_and_prepare(self._queue, by, options, self._make_guard, prepare))[0]
+        guard: G = (await take_and_prepare(self._queue, by, options, self._make_guard, prepare))[0]
+        return guard
 
     async def _wait_for_next_period(self, guard: G, retrier: Retrier, *, wait: bool) -> None:
         while True:

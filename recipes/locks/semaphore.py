@@ -21,7 +21,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing, unchanged
+from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard
@@ -116,9 +116,8 @@ class PermitQueue(WaitQueue):
 
     async def _announce(self, ticket: Ticket, fence: int, retrier: Retrier) -> None:
         """Rewrite our key to notify the next waiter that we hold a permit."""
-        created = owns(ticket.key, fence)
         again = Put(ticket.key, ignore_value=True, ignore_lease=True)
-        if not (await retrier.txn(Txn((created,), (again,)))).succeeded:
+        if not (await retrier.txn(Txn((owns(ticket.key, fence),), (again,)))).succeeded:
             raise PlaceLost
 
     async def _wait_for_any(self, ahead: list[KeyValue], ticket: Ticket, from_revision: int, retrier: Retrier) -> None:
@@ -146,23 +145,6 @@ class PermitQueue(WaitQueue):
 
     def _permits_in(self, stored: KeyValue | None) -> int:
         return (0 if stored is None else parse_count(stored.value)) or self._permits
-
-
-async def resize(backend: Backend, name: bytes, permits: int, deadline: float | None) -> None:
-    """Change the number of permits. Current holders keep theirs.
-
-    Raises:
-        CallTimeout: If the timeout expired. The change may have been applied.
-        RequestRefused, HistoryLost, ClosedError.
-    """
-    retrier, key, number = Retrier(backend, deadline), permit_count_of(name), b"%d" % permits
-    while True:
-        found = (await retrier.read(Get(key))).first
-        if found is not None and found.value == number:
-            return
-        # The condition prevents a delayed copy of this write from undoing a later resize by another client.
-        if (await retrier.txn(Txn((unchanged(key, found),), (Put(key, number),)))).succeeded:
-            return
 
 
 def parse_count(value: bytes) -> int:
@@ -231,8 +213,8 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
             RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
-        backend = self._client._backend
-        await run_async(resize(backend, self._key, value, call_deadline(backend, timeout)))
+        retrier = Retrier(self._client._backend, call_deadline(self._client._backend, timeout))
+        await run_async(retrier.overwrite(permit_count_of(self._key), b"%d" % value))
         self.value = value
 
     def _queue(self, backend: Backend) -> PermitQueue:

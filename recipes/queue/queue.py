@@ -20,9 +20,8 @@ from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_d
 from coord.recipes._base.eager import AsyncOrderedCalls, async_start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.waiting import AcquireOptions, wait_limit
-from coord.recipes.barriers.event import write_state
+from coord.recipes._base.retry import retry_forever
+from coord.recipes._base.waiting import AcquireOptions, wait_limit, wait_on
 from coord.recipes.queue.admin import ActiveJob, DeadJob, list_active, list_dead, purge_jobs, remove_dead
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.delivery import AsyncDelivery, Received
@@ -192,10 +191,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
             CallTimeout: If the server is unreachable.
         """
         await self._background_puts.flush()
-        backend = self._client._backend
-        limit = wait_limit(backend, timeout)
-        drained = wait_for_depth(self._keys, lambda depth: depth.total, Retrier(backend, limit.deadline), limit)
-        await run_async(limit.run(backend, drained, self._error(WaitTimeout, "has unfinished jobs")))
+        await run_async(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 
@@ -240,7 +236,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been paused.
         """
-        await run_async(write_state(self._keys.gate, CLOSED if auto_resume else PAUSED, self._retrier(timeout)))
+        await run_async(self._retrier(timeout).overwrite(self._keys.gate, CLOSED if auto_resume else PAUSED))
 
     async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume delivery after `pause`, or open the gate regardless of its condition.
@@ -248,7 +244,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been resumed.
         """
-        await run_async(write_state(self._keys.gate, OPEN, self._retrier(timeout)))
+        await run_async(self._retrier(timeout).overwrite(self._keys.gate, OPEN))
 
     @property
     async def paused(self) -> bool:

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import coord
-from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
 from coord.errors import (
     CallTimeout,
@@ -25,7 +24,7 @@ from coord.errors import (
 )
 from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._blocking.topic import Topic
-from coord.recipes.topic import Publisher, TopicKeys
+from coord.recipes.topic import TopicKeys
 from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import DirectBackend, Place
 
@@ -90,19 +89,20 @@ def test_many_old_messages_are_trimmed_in_batches(place: Place, client: Any) -> 
 
 def test_old_messages_are_trimmed(place: Place, client: Any) -> None:
     now = [1000.0]
-    publisher = Publisher(KEYS, lambda: now[0], None, 60.0)
+    publisher = Topic(client, "t", keep=None, keep_for=60)
+    publisher._wall = lambda: now[0]
     for _ in range(5):
-        run_blocking(publisher.publish(client, b"x", None))
+        publisher.publish(b"x")
         now[0] += 20
     assert stored(place) == 4, "the first one is 80 s old"
     client.requests.clear()
-    run_blocking(publisher.publish(client, b"x", None))
+    publisher.publish(b"x")
     assert len(client.requests) == 3
     now[0] += 1000
-    run_blocking(publisher.publish(client, b"x", None))
+    publisher.publish(b"x")
     assert stored(place) == 1
     client.requests.clear()
-    run_blocking(publisher.publish(client, b"x", None))
+    publisher.publish(b"x")
     assert len(client.requests) == 1, "nothing is old"
 
 

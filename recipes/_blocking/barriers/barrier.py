@@ -6,15 +6,28 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.callables import call, check_callback
-from coord._core.coroutines import as_coroutine, run_blocking
-from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
-from coord._core.model import DEFAULT
+from coord._core.coroutines import run_blocking
+from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
+from coord._core.model import DEFAULT, EventKind, WatchEvent
 from coord._core.validation import check_int
-from coord.errors import BarrierBroken
+from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
+from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.waiting import wait_limit
-from coord.recipes.barriers.barrier import MAX_PARTIES, StoredBarrier
+from coord.recipes._base.keys import all_of, own_range
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import Waiter
+from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes.barriers.barrier import (
+    LEAVE_SECONDS,
+    MAX_PARTIES,
+    Arrival,
+    BarrierState,
+    Round,
+    _state_after,
+    parse_arrival,
+)
 
 
 class Barrier(Named):
@@ -62,16 +75,20 @@ class Barrier(Named):
         self._ttl = ttl_seconds(ttl)
         check_callback(action)
         self._action = action
+        self._root = own_range(b"cyclic-barriers", self._key)
+        self._round_key = self._root + b"/round"
+        self._all_keys = Get(*all_of(self._root + b"/"))
+        self._deletions = WatchTarget(*all_of(self._root + b"/"), puts=False)
 
     @property
     def n_waiting(self) -> int:
         """The number of parties currently waiting. This sends a request; it in asyncio."""
-        return len((run_blocking(self._stored.read(self._retrier(DEFAULT)))).waiting)
+        return len((self._read(self._retrier(DEFAULT))).waiting)
 
     @property
     def broken(self) -> bool:
         """Whether the barrier is broken. This sends a request; it in asyncio."""
-        state = run_blocking(self._stored.read(self._retrier(DEFAULT)))
+        state = self._read(self._retrier(DEFAULT))
         return state.round.broken or state.incomplete
 
     def wait(self, timeout: Duration | None = None) -> int:
@@ -88,8 +105,18 @@ class Barrier(Named):
             UsageError: If the waiting parties use a different number of parties.
             Exception: Whatever `action` raises. This breaks the barrier.
         """
-        limit = wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
-        return run_blocking(self._stored.wait(self._ttl, limit, None if self._action is None else self._call_action))
+        backend, call = self._client._backend, Waiter()
+        limit = wait_limit(backend, self._timeout if timeout is None else timeout)
+        session = run_blocking(backend.session(self._ttl, deadline=limit.deadline))
+        retrier, ticket = Retrier(backend, limit.deadline, session), backend.ticket(session, self._root, holder=call)
+        try:
+            state = self._create_key(ticket, retrier)
+            try:
+                return self._wait(ticket, state, limit, retrier)
+            except (CallTimeout, WaitTimeout):
+                return self._give_up(backend, ticket)
+        finally:
+            run_blocking(backend.withdraw(ticket))
 
     def __enter__(self) -> int:
         return self.wait()
@@ -108,7 +135,10 @@ class Barrier(Named):
         Raises:
             CallTimeout: If the server is unreachable. The barrier may have been reset.
         """
-        run_blocking(self._stored.reset(self._retrier(timeout), None if error is None else error.round))
+        state = self._read(retrier := self._retrier(timeout))
+        current = state.round.number if error is None else error.round
+        while state.round.number == current:
+            state = self._end_round(state, BROKEN, retrier)
 
     def abort(self, *, timeout: Timeout = DEFAULT) -> None:
         """Break the barrier. Current and future calls to `wait` raise `BarrierBroken` until it is reset.
@@ -116,13 +146,128 @@ class Barrier(Named):
         Raises:
             CallTimeout: If the server is unreachable. The barrier may have been broken.
         """
-        run_blocking(self._stored.abort(self._retrier(timeout)))
+        state = self._read(retrier := self._retrier(timeout))
+        while not state.round.broken:
+            state = self._break(state, retrier)
 
-    @property
-    def _stored(self) -> StoredBarrier:
-        return StoredBarrier(self._client._backend, self._key, self.parties)
+    def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
+        create = Put(ticket.key, lease=ticket.session.lease)
+        request = Txn((missing(ticket.key),), (create, self._all_keys), (self._all_keys,))
+        return _state_after(run_blocking(retrier.claim(ticket, request)))
 
-    @as_coroutine
-    def _call_action(self) -> None:
-        if self._action is not None:
-            call(self._action)
+    def _wait(self, ticket: Ticket, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> int:
+        own, action = self._own_arrival(state, ticket), self._action
+        while own.state in (b"", WAITING):
+            if state.incomplete:
+                state = self._break(state, retrier)
+            elif not own.state:
+                state = self._arrive(own, state, limit, retrier)
+            elif own.position == self.parties - 1:
+                if action is not None:
+                    ticket.session.check()
+                    call(action)  # an exception deletes this party's key, which breaks the round
+                    action = None
+                    if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
+                        retrier.deadline = max(retrier.deadline, retrier.backend.now() + CALL_SECONDS)
+                state = self._end_round(state, PASSED, retrier)
+            elif isinstance(outcome := self._wait_for_outcome(own, state, retrier), Arrival):
+                own = outcome
+                break
+            else:
+                state = self._read(retrier)
+            own = self._own_arrival(state, ticket)
+        if own.state != PASSED:
+            raise self._broken(own.round)
+        return own.position
+
+    def _own_arrival(self, state: BarrierState, ticket: Ticket) -> Arrival:
+        if ticket.key in state.arrivals:
+            return state.arrivals[ticket.key]
+        ticket.session.check()
+        text = f"barrier {self.name!r}: the key of this party was deleted"
+        raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
+
+    def _arrive(self, own: Arrival, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> BarrierState:
+        """Join the current round, or wait for the next one if it is full."""
+        current = state.round
+        if current.broken:
+            raise self._broken(current.number)
+        if current.arrived and current.parties != self.parties:
+            raise UsageError(f"barrier {self.name!r} is in use with {current.parties} parties, got {self.parties}")
+        is_last = current.arrived == self.parties - 1
+        if not is_last:
+            limit.check_may_wait()
+        if current.arrived >= self.parties:
+            run_blocking(
+                retrier.watch([WatchTarget(self._round_key), self._deletions], state.revision + 1, lambda _: True)
+            )
+            return self._read(retrier)
+        own = own._replace(round=current.number, position=current.arrived)
+        if is_last and self._action is None:
+            return self._end_round(state, PASSED, retrier, last=own)
+        counted = Round(current.number, current.arrived + 1, self.parties)
+        return self._commit(state, counted, [own], WAITING, retrier)
+
+    def _end_round(
+        self, state: BarrierState, outcome: bytes, retrier: Retrier, last: Arrival | None = None
+    ) -> BarrierState:
+        parties = [*state.waiting, last] if last else state.waiting
+        return self._commit(state, Round(state.round.number + 1, 0, self.parties), parties, outcome, retrier)
+
+    def _break(self, state: BarrierState, retrier: Retrier) -> BarrierState:
+        return self._commit(state, Round(state.round.number, broken=True), state.waiting, BROKEN, retrier)
+
+    def _commit(
+        self, state: BarrierState, new_round: Round, parties: list[Arrival], party_state: bytes, retrier: Retrier
+    ) -> BarrierState:
+        """Write the round and the state of `parties` if none of them has changed. Return the state in either case."""
+        same_round = Compare(self._round_key, Attribute.MOD, Relation.EQUAL, state.round.revision)
+        compares = (same_round, *(unchanged(party.item.key, party.item) for party in parties))
+        writes: tuple[Op, ...] = (Put(self._round_key, new_round.encode()), *(p.put(party_state) for p in parties))
+        return _state_after(run_blocking(retrier.txn(Txn(compares, (*writes, self._all_keys), (self._all_keys,)))))
+
+    def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
+        """Wait until the party's key holds the outcome. Any other result means that a party may be gone."""
+        previous = [WatchTarget(p.item.key, puts=False) for p in state.waiting if p.position == own.position - 1]
+        finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
+
+        def outcome(event: WatchEvent) -> Arrival | bool:
+            if event.kind is EventKind.DELETE:
+                return event.item.key not in finished
+            arrival = parse_arrival(event.item)
+            return arrival.state != WAITING and arrival
+
+        targets = [WatchTarget(own.item.key), *(previous or [self._deletions])]
+        return run_blocking(retrier.watch(targets, state.revision + 1, outcome))
+
+    def _broken(self, number: int) -> BarrierBroken:
+        return BarrierBroken(f"barrier {self.name!r} is broken", name=self.name, round=number)
+
+    def _give_up(self, backend: Backend, ticket: Ticket) -> int:
+        """Break the round after a timeout. If it has completed in the meantime, return the party's position."""
+        retrier = Retrier(backend, backend.now() + LEAVE_SECONDS, ticket.session)
+        try:
+            state = self._read(retrier)
+            while (own := self._own_arrival(state, ticket)).state in (b"", WAITING):
+                if own.state:
+                    state = self._break(state, retrier)
+                    continue
+                # Once the key is deleted, a delayed request can no longer count this party.
+                sent, delete = backend.now(), Delete(ticket.key)
+                response = run_blocking(
+                    retrier.txn(Txn((unchanged(ticket.key, own.item),), (delete,), (self._all_keys,)))
+                )
+                if response.succeeded:
+                    backend.spent(ticket, sent=sent)
+                    break
+                state = _state_after(response)
+        except CallTimeout as error:
+            raise OutcomeUnknown(f"barrier {self.name!r}: the other parties may or may not have passed") from error
+        if own.state != PASSED:
+            raise BarrierTimeout(f"timed out waiting at barrier {self.name!r}", name=self.name, round=own.round)
+        return own.position
+
+    def _read(self, retrier: Retrier) -> BarrierState:
+        """Return the current state."""
+        keys = run_blocking(retrier.read(self._all_keys))
+        return BarrierState(keys, keys.header.revision)

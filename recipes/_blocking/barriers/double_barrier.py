@@ -3,20 +3,17 @@
 
 from __future__ import annotations
 
-import threading
-from typing import Final, Self
+from functools import partial
+from typing import Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, at_least_zero, timeout_seconds, ttl_seconds
-from coord._core.validation import check_int
-from coord.errors import NotOwner, UsageError, WaitTimeout
-from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.waiting import WaitLimit, wait_limit
-from coord.recipes.barriers.barrier import MAX_PARTIES
-from coord.recipes.barriers.double_barrier import Participant, StoredDoubleBarrier
+from coord._core.durations import Duration, at_least_zero, timeout_seconds
+from coord.errors import NotOwner, UsageError
+from coord.recipes._base.waiting import wait_on
+from coord.recipes.barriers.double_barrier import DoubleBarrierBase
 
 
-class DoubleBarrier(Named):
+class DoubleBarrier(DoubleBarrierBase):
     """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
 
     Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
@@ -39,24 +36,6 @@ class DoubleBarrier(Named):
         1
     """
 
-    _what = "double barrier"
-
-    def __init__(
-        self,
-        client: RecipeClient,
-        name: str | bytes,
-        parties: int,
-        *,
-        ttl: Duration = 10,
-        timeout: Duration | None = None,
-    ) -> None:
-        super().__init__(client, name)
-        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
-        self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout_seconds(at_least_zero(timeout), None)
-        self._party: Participant | None = None
-        self._entering = threading.Lock()  # only ever acquired without blocking
-
     def enter(self, timeout: Duration | None = None) -> None:
         """Wait until the group is complete.
 
@@ -70,9 +49,7 @@ class DoubleBarrier(Named):
         try:
             if not acquired or self._party is not None:
                 raise UsageError(f"{self!r} has already been entered; each party needs its own object")
-            limit = self._limit(timeout)
-            entering = self._stored.enter(self._ttl, limit)
-            self._party = run_blocking(limit.run(self._client._backend, entering, self._timed_out))
+            self._party = run_blocking(wait_on(self, self._timeout if timeout is None else timeout, self._enter))
         finally:
             if acquired:
                 self._entering.release()
@@ -86,11 +63,11 @@ class DoubleBarrier(Named):
             LeaseLost: If the lease was lost, so the others may have left without waiting for this party.
             CallTimeout: If the server is unreachable.
         """
-        limit = self._limit(timeout)
+        limit = self._timeout if timeout is None else timeout_seconds(at_least_zero(timeout), None)
         party, self._party = self._party, None
         if party is None:
             raise NotOwner(f"{self!r} has not been entered")
-        run_blocking(limit.run(self._client._backend, self._stored.leave(party, limit), self._timed_out))
+        run_blocking(wait_on(self, limit, partial(self._leave, party)))
 
     def __enter__(self) -> Self:
         self.enter()
@@ -102,13 +79,3 @@ class DoubleBarrier(Named):
         elif (party := self._party) is not None:
             self._party = None
             run_blocking(self._client._backend.withdraw(party.ticket))
-
-    @property
-    def _stored(self) -> StoredDoubleBarrier:
-        return StoredDoubleBarrier(self._client._backend, self._key, self.parties)
-
-    def _limit(self, timeout: Duration | None) -> WaitLimit:
-        return wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
-
-    def _timed_out(self) -> WaitTimeout:
-        return WaitTimeout(f"timed out waiting at double barrier {self.name!r}", name=self.name)

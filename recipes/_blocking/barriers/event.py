@@ -12,8 +12,8 @@ from coord.errors import WaitTimeout
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.eager import OrderedCalls
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.waiting import wait_limit
-from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key, write_state
+from coord.recipes._base.waiting import wait_on
+from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key
 
 
 class Event(Named):
@@ -77,14 +77,11 @@ class Event(Named):
             CallTimeout: If the server is unreachable.
         """
         self._writes.flush()
-        backend = self._client._backend
-        limit = wait_limit(backend, timeout)
-        expired = partial(WaitTimeout, f"timed out waiting for event {self.name!r}")
         try:
-            run_blocking(limit.run(backend, wait_for_key(backend, self._state_key, is_set, limit), expired))
+            run_blocking(wait_on(self, timeout, partial(wait_for_key, self._state_key, is_set)))
         except WaitTimeout:
             return False
         return True
 
     def _write(self, state: bytes, timeout: Timeout) -> None:
-        run_blocking(write_state(self._state_key, state, self._retrier(timeout)))
+        run_blocking(self._retrier(timeout).overwrite(self._state_key, state))

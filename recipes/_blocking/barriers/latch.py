@@ -3,15 +3,12 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import WaitTimeout
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.waiting import wait_limit
+from coord.recipes._base.waiting import wait_on
 from coord.recipes.barriers.latch import MAX_COUNT, StoredLatch
 
 
@@ -64,9 +61,7 @@ class Latch(Named):
             UsageError: If the latch has a different initial count.
             CallTimeout: If the server is unreachable.
         """
-        limit = wait_limit(self._client._backend, timeout)
-        expired = partial(WaitTimeout, f"timed out waiting for latch {self.name!r}", name=self.name)
-        run_blocking(limit.run(self._client._backend, self._stored.wait_for_zero(limit), expired))
+        run_blocking(wait_on(self, timeout, self._stored.wait_for_zero))
 
     def count(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current count.

@@ -11,10 +11,12 @@ from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.recipes._base.client import RecipeClient, call_deadline
+from coord.recipes._base.keys import permit_count_of
+from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
-from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue, resize
+from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue
 
 
 class Permit(Guard):
@@ -78,8 +80,8 @@ class Semaphore(Acquirable[Permit]):
             RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
-        backend = self._client._backend
-        run_blocking(resize(backend, self._key, value, call_deadline(backend, timeout)))
+        retrier = Retrier(self._client._backend, call_deadline(self._client._backend, timeout))
+        run_blocking(retrier.overwrite(permit_count_of(self._key), b"%d" % value))
         self.value = value
 
     def _queue(self, backend: Backend) -> PermitQueue:

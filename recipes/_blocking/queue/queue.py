@@ -21,10 +21,9 @@ from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_d
 from coord.recipes._base.eager import OrderedCalls, start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.waiting import AcquireOptions, wait_limit
+from coord.recipes._base.retry import retry_forever
+from coord.recipes._base.waiting import AcquireOptions, wait_limit, wait_on
 from coord.recipes._blocking.queue.job import Job
-from coord.recipes.barriers.event import write_state
 from coord.recipes.queue.admin import ActiveJob, DeadJob, list_active, list_dead, purge_jobs, remove_dead
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.delivery import Delivery, Received
@@ -194,10 +193,7 @@ class Queue(Named, Delivery[Job]):
             CallTimeout: If the server is unreachable.
         """
         self._background_puts.flush()
-        backend = self._client._backend
-        limit = wait_limit(backend, timeout)
-        drained = wait_for_depth(self._keys, lambda depth: depth.total, Retrier(backend, limit.deadline), limit)
-        run_blocking(limit.run(backend, drained, self._error(WaitTimeout, "has unfinished jobs")))
+        run_blocking(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 
@@ -242,7 +238,7 @@ class Queue(Named, Delivery[Job]):
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been paused.
         """
-        run_blocking(write_state(self._keys.gate, CLOSED if auto_resume else PAUSED, self._retrier(timeout)))
+        run_blocking(self._retrier(timeout).overwrite(self._keys.gate, CLOSED if auto_resume else PAUSED))
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume delivery after `pause`, or open the gate regardless of its condition.
@@ -250,7 +246,7 @@ class Queue(Named, Delivery[Job]):
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been resumed.
         """
-        run_blocking(write_state(self._keys.gate, OPEN, self._retrier(timeout)))
+        run_blocking(self._retrier(timeout).overwrite(self._keys.gate, OPEN))
 
     @property
     def paused(self) -> bool:

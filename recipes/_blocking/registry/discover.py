@@ -8,7 +8,6 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from coord._core.backend import Backend
@@ -20,7 +19,6 @@ from coord.errors import NoInstances
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.members import by_age
 from coord.recipes._base.names import check_text_mapping
-from coord.recipes._base.snapshot import RangeSnapshot
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import FollowTask
 from coord.recipes._blocking._base.view import LiveView
@@ -84,7 +82,6 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         # A private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
         self._has_consumer = cache is not None
-        self._saved: RangeSnapshot[Instance] | None = None
         super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
         described = {"service": service, "layout": layout, "tags": self._tags}
         self._file = None if cache is None else StateFile(cache, described, logger)
@@ -174,13 +171,11 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         mirror = following.follower
         snapshot = mirror.snapshot
         # In panic mode the file keeps the earlier instances.
-        if self._file is None or mirror.from_file or snapshot is self._saved or mirror.retained:
-            return
-        if self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision):
-            self._saved = snapshot
+        if self._file is not None and not mirror.from_file and not mirror.retained:
+            self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision)
 
-    def _restore(self, follower: InstanceMirror) -> Path | None:
-        return self._file.path if self._file is not None and self._file.load(follower.restore) else None
+    def _restore(self, follower: InstanceMirror) -> str:
+        return "" if self._file is None else self._file.load(follower.restore)
 
     def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)

@@ -10,7 +10,7 @@ from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout
 from coord.ops import Get
 from coord.recipes._blocking.config.config import Config
-from coord.recipes.config.keys import KeyRanges, key_ranges_of
+from coord.recipes.config.keys import KeyRanges
 from coord.recipes.config.state import ConfigChange
 from tests.support.direct_backend import DirectBackend
 from tests.support.direct_backend import Place as Server
@@ -63,7 +63,7 @@ def config(client: Client, model: Any = Settings, on_change: Any = None, **optio
 
 
 def key_ranges() -> KeyRanges:
-    return key_ranges_of("/app")
+    return KeyRanges("/app")
 
 
 def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[ConfigChange[Any]]:

@@ -21,6 +21,7 @@ from coord.errors import (
     UsageError,
 )
 from coord.ops import Delete, Put, Txn
+from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking.config.config import Config
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.config.history import ChangeMetadata, parse_entry, read_history
@@ -200,7 +201,7 @@ def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> N
 
 
 def made(client: Client, keep: int = 100) -> Update:
-    return Update(client, key_ranges(), ChangeMetadata("me", "me", 0.0), keep, client.now() + 20)
+    return Update(key_ranges(), ChangeMetadata("me", "me", 0.0), keep, Retrier(client, client.now() + 20))
 
 
 def count_up(found: Any) -> dict[str, str]:

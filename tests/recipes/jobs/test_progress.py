@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coord.recipes._base.keys import all_of
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -23,8 +23,7 @@ from coord._core.model import WatchEvent
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown
 from coord.ops import Get
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import WaitLimit
-from coord.recipes.barriers.barrier import Arrival, BarrierState, StoredBarrier, parse_arrival
+from coord.recipes.barriers.barrier import Arrival, AsyncBarrier, BarrierState, parse_arrival
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -53,7 +52,7 @@ class Shape:
     limit: float = 30.0
 
 
-class KnownParty(StoredBarrier):
+class KnownParty(AsyncBarrier):
     """A party whose key the scenario knows."""
 
     ticket: Ticket | None = None
@@ -90,20 +89,19 @@ class BarrierScenario(Scenario):
                 client.start(self._party(client))
 
     async def _party(self, client: SimClient) -> None:
-        backend, shape = client.backend, self.shape
+        shape = self.shape
         for _ in range(shape.cycles):
-            party = KnownParty(backend, NAME, shape.parties)
-
-            act = None if shape.hold is None else partial(self._act, client, party)
+            party = KnownParty(client, NAME, shape.parties, ttl=self.world.ttl)
+            party._action = None if shape.hold is None else partial(self._act, client, party)
             try:
-                index = await party.wait(self.world.ttl, WaitLimit(backend.now() + shape.limit), act)
+                index = await party.wait(shape.limit)
             except TimeoutError:
                 self._did_not_meet(party)
                 self.timeouts += 1
             except BarrierBroken as broken:
                 self._did_not_meet(party)
                 try:
-                    await party.reset(Retrier(backend, backend.now() + shape.limit), broken.round)
+                    await party.reset(broken, timeout=shape.limit)
                 except CallTimeout:
                     self.timeouts += 1
             except (LeaseLost, OutcomeUnknown):

@@ -25,8 +25,9 @@ from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ConfigConflict, ConfigInvalid, OutcomeUnknown, RevisionNotFound
 from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes._base.retry import Retrier
 from coord.recipes.config.history import ChangeMetadata, HistoryEntry, find_entry, parse_entry, read_history
-from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields, key_ranges_of
+from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, changed_fields
 from coord.recipes.config.rollout import Process, abort_rollout, change_rollout, promote_rollout, start_rollout
 from coord.recipes.config.schema import schema_of
 from coord.recipes.config.sources import Layers
@@ -36,7 +37,7 @@ from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
-KEYS = key_ranges_of("app")
+KEYS = KeyRanges("app")
 STRANGE_KEY = KEYS.prefix + b"/no/field"
 LONGEST = 100  # of a level
 
@@ -182,7 +183,10 @@ class ConfigScenario(Scenario):
     async def _change(self, backend: Backend, name: str, decide: Transform) -> None:
         attempt = self._attempts.setdefault(name, Attempt())
         update = Update(
-            backend, KEYS, ChangeMetadata(name, name, 0.0), self.shape.keep, backend.now() + self.shape.call_timeout
+            KEYS,
+            ChangeMetadata(name, name, 0.0),
+            self.shape.keep,
+            Retrier(backend, backend.now() + self.shape.call_timeout),
         )
         try:
             written = await update.apply(decide)

@@ -17,8 +17,9 @@ from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, LeaseLost
 from coord.ops import Get
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import WaitLimit
-from coord.recipes.barriers.double_barrier import StoredDoubleBarrier
+from coord.recipes.barriers.double_barrier import DoubleBarrierBase
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -63,17 +64,21 @@ class DoubleBarrierScenario(Scenario):
 
     async def _member(self, client: SimClient) -> None:
         backend, shape = client.backend, self.shape
-        barrier = StoredDoubleBarrier(backend, NAME, shape.parties)
+        barrier = DoubleBarrierBase(client, NAME, shape.parties, ttl=self.world.ttl)
+
+        def within_limit() -> tuple[Retrier, WaitLimit]:
+            return Retrier(backend, deadline := backend.now() + shape.limit), WaitLimit(deadline)
+
         for _ in range(shape.cycles):
             try:
-                member = await barrier.enter(self.world.ttl, WaitLimit(backend.now() + shape.limit))
+                member = await barrier._enter(*within_limit())
             except (CallTimeout, LeaseLost):
                 self.timeouts += 1
                 continue
             self.entered.append(member.group)
             try:
                 await backend.sleep(until=backend.now() + shape.hold)
-                await barrier.leave(member, WaitLimit(backend.now() + shape.limit))
+                await barrier._leave(member, *within_limit())
             except (CallTimeout, LeaseLost):
                 self.timeouts += 1
                 continue

@@ -16,7 +16,7 @@ from coord.errors import CallTimeout
 from coord.ops import Get
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import WaitLimit
-from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key, write_state
+from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -68,7 +68,7 @@ class EventScenario(Scenario):
         for state in (CLEAR, SET) * self.shape.cycles:
             self._sure = None
             try:
-                await write_state(KEY, state, Retrier(backend, backend.now() + self.shape.patience))
+                await Retrier(backend, backend.now() + self.shape.patience).overwrite(KEY, state)
             except CallTimeout:
                 self.timeouts += 1
                 continue
@@ -80,7 +80,9 @@ class EventScenario(Scenario):
         for _ in range(self.shape.cycles):
             began = backend.now()
             try:
-                await wait_for_key(backend, KEY, is_set, WaitLimit(began + self.shape.limit))
+                await wait_for_key(
+                    KEY, is_set, Retrier(backend, deadline := began + self.shape.limit), WaitLimit(deadline)
+                )
             except CallTimeout:
                 self.timeouts += 1
                 continue

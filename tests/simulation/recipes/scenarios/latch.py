@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from coord.errors import CallTimeout, OutcomeUnknown
 from coord.ops import Get
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.barriers.latch import StoredLatch
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
@@ -81,7 +82,8 @@ class LatchScenario(Scenario):
 
     async def _wait(self, client: SimClient) -> None:
         try:
-            await self._latch(client).wait_for_zero(WaitLimit(client.backend.now() + self.shape.limit))
+            limit = WaitLimit(client.backend.now() + self.shape.limit)
+            await self._latch(client).wait_for_zero(Retrier(client.backend, limit.deadline), limit)
         except CallTimeout:
             self.timeouts += 1
             return

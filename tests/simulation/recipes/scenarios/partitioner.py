@@ -122,7 +122,7 @@ class PartitionerScenario(Scenario):
 
     def _may_finish(self, client: SimClient, shard: Shard) -> bool:
         """True if the lease is alive and the grace period has not ended."""
-        session = shard._ticket.session
+        session = shard._ownership.ticket.session
         alive = session.state is not LeaseState.LOST and session.lease not in self.world.revoked
         return alive and not client.crashed and not client.closing and client.backend.now() < shard._expires_at
 

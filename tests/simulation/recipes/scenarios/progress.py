@@ -180,7 +180,7 @@ class ProgressScenario(KeptScenario):
 
     def _shown_by(self, items: dict[bytes, KeyValue]) -> dict[str, ProgressPart]:
         mirror = StatusMirror(cast(Any, None), KEYS)
-        mirror._reported.add(KEYS.start + b"x")
+        vars(mirror)["_warn_once"] = lambda *_: None
         mirror.replace(items.values(), 1)
         return {part.name: part for part in mirror.status.parts}
 

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout
-from coord.recipes.rate_limit import SECOND, BucketState, Rate, TokenBucket, bucket_key, parse_state
+from coord.recipes._base.keys import own_range
+from coord.recipes.rate_limit import SECOND, BucketState, Rate, TokenBucket, parse_state
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -134,7 +135,7 @@ class RateLimitScenario(Scenario):
 
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
-            if event.item.key != bucket_key(NAME):
+            if event.item.key != own_range(b"rate-limits", NAME):
                 continue
             state, room = parse_state(event.item), self.shape.rate.fill_time
             if state.writer in self._ready and not self._lost_any:

@@ -14,8 +14,9 @@ from coord.errors import CallTimeout, UsageError
 from coord.ops import Get
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import permit_count_of, permits_of
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import QueueRules, permit_rules
-from coord.recipes.locks.semaphore import PermitQueue, resize
+from coord.recipes.locks.semaphore import PermitQueue
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, stands_in_line
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -74,7 +75,7 @@ class SemaphoreScenario(Contention):
         backend = client.backend
         await backend.sleep(until=backend.now() + 0.5)
         try:
-            await resize(backend, NAME, self.shape.resized, backend.now() + 30.0)
+            await Retrier(backend, backend.now() + 30.0).overwrite(permit_count_of(NAME), b"%d" % self.shape.resized)
         except CallTimeout:
             return
 

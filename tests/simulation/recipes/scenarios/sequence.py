@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 from coord.errors import CallTimeout
 from coord.ops import Get
-from coord.recipes.sequence import IdAllocator, sequence_key
+from coord.recipes._base.keys import own_range
+from coord.recipes.sequence import AsyncIdSequence
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -48,16 +49,16 @@ class SequenceScenario(Scenario):
         self._given: set[int] = set()
         for number, programs in enumerate(shape.programs):
             client = self.world.add_client()
-            blocks = IdAllocator(client.backend, NAME, START, b"%d" % number)
+            blocks = AsyncIdSequence(client, NAME, start=START)
+            blocks._salt = b"%d" % number
             for position in range(programs):
                 client.start(self._take(client, blocks, shape.blocks[(number + position) % len(shape.blocks)]))
 
-    async def _take(self, client: SimClient, blocks: IdAllocator, size: int) -> None:
-        backend = client.backend
+    async def _take(self, client: SimClient, blocks: AsyncIdSequence, size: int) -> None:
         for _ in range(self.shape.calls):
             highest = max(self._given, default=0)
             try:
-                ids = await blocks.reserve(size, backend.now() + self.shape.call_timeout)
+                ids = await blocks._reserve(blocks._block(), size, blocks._retrier(self.shape.call_timeout))
             except CallTimeout:
                 self.timeouts += 1
                 continue
@@ -70,7 +71,7 @@ class SequenceScenario(Scenario):
             raise Violation(f"{ids} are given after {highest}")
         if self._given.intersection(ids):
             raise Violation(f"{ids} are given twice")
-        stored = self.world.server.range(Get(sequence_key(NAME))).first
+        stored = self.world.server.range(Get(own_range(b"sequences", NAME))).first
         if stored is None or int(stored.value) < ids[-1]:
             raise Violation(f"{ids} are given and not reserved")
         self._given.update(ids)

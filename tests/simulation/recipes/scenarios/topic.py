@@ -16,13 +16,19 @@ from typing import Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CoordError, MessagesMissed, OutcomeUnknown
-from coord.recipes.topic import Publisher, Reader, TopicKeys, TopicMessage
+from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicKeys, TopicMessage
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 KEYS: Final = TopicKeys("t")
 STRANGER: Final = TopicKeys("t2").start + b"x"
+
+
+class Reader(AsyncSubscription):
+    """A subscription with short pages."""
+
+    _page_size = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +81,8 @@ class TopicScenario(Scenario):
         self.world.idle_checks.append(self._all_is_read)
         for number, programs in enumerate(shape.publishers):
             client = self.world.add_client()
-            publisher = Publisher(KEYS, self.world.clock.now, shape.keep, None)
+            publisher = AsyncTopic(client, "t", keep=shape.keep)
+            publisher._wall = self.world.clock.now
             for program in range(programs):
                 client.start(self._publish(client.backend, publisher, f"{number}-{program}"))
         self._publishing = list(self.world.programs)
@@ -86,11 +93,11 @@ class TopicScenario(Scenario):
             client = self.world.add_client()
             client.start(self._read(client, None, 0))
 
-    async def _publish(self, backend: Backend, publisher: Publisher, name: str) -> None:
+    async def _publish(self, backend: Backend, publisher: AsyncTopic, name: str) -> None:
         for number in range(self.shape.messages):
             value = f"{name} {number}".encode()
             try:
-                revision = await publisher.publish(backend, value, backend.now() + 20.0)
+                revision = await publisher.publish(value, timeout=20.0)
             except OutcomeUnknown:
                 self.timeouts += 1
                 continue
@@ -107,22 +114,22 @@ class TopicScenario(Scenario):
             await backend.sleep(until=backend.now() + self.shape.pause)
 
     async def _read(self, client: SimClient, start: int | None, turns: int) -> None:
-        reader = Reader(client.backend, KEYS, start, page_size=2)
-        await reader.start(None)
+        reader = Reader(client, KEYS, start)
+        await reader._start(None)
         reading = Reading(client, reader, reader.position or 0, [], [])
         self._readings.append(reading)
         try:
             while True:
                 await self._next(reading)
                 if turns and len(reading.got) % turns == 0:
-                    reading.reader.close()
-                    reading.reader = Reader(client.backend, KEYS, reading.reader.position, page_size=2)
+                    reading.reader._stop_watching()
+                    reading.reader = Reader(client, KEYS, reading.reader.position)
         finally:
-            reading.reader.close()
+            reading.reader._stop_watching()
 
     async def _next(self, reading: Reading) -> None:
         try:
-            message = await reading.reader.next(None)
+            message = await reading.reader._next(None)
         except MessagesMissed as missed:
             self.gaps += 1
             reading.gaps.append((missed.from_revision, missed.to_revision))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from coord._client.leases.keeper import Keeper
 from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
@@ -119,7 +119,11 @@ class SimClient:
         self.wake_at = _FOREVER
         self._leases = (index + 1) << 32
         self.keeper = Keeper(wake=self._wake, clock=world.clock.now, lease_ids=self.next_lease)
-        self.backend = SimBackend(world, self)
+        self.backend = self._backend = SimBackend(world, self)
+        self.timeout: float | None = None
+
+    def _background(self, function: object, /, *, name: str) -> NoReturn:
+        raise AssertionError(f"{name!r}: scenarios start their own coroutines")
 
     def _wake(self) -> None:
         self.woken = True
