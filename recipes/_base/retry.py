@@ -160,7 +160,7 @@ class Retrier:
         """Wait briefly after a request failed with `error`."""
         until = self.backend.now() + RETRY_PAUSE_SECONDS
         if self.deadline is not None and until >= self.deadline:
-            raise CallTimeout("the server did not respond in time") from error
+            raise CallTimeout(f"the server did not respond in time: {error}") from error
         await self.backend.sleep(until=until, session=self.session)
 
 

@@ -28,6 +28,7 @@ from urllib.parse import unquote
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_int, check_number
 from coord.errors import CoordError, UsageError
@@ -142,6 +143,7 @@ class ProgressKeys:
     Attributes:
         job: Name of the job, as passed by the user.
         start: First key of the job.
+        end: End of the range of its keys.
         live_start: Prefix of the running parts.
         ended_start: Prefix of the ended parts.
     """
@@ -149,6 +151,7 @@ class ProgressKeys:
     def __init__(self, job: str) -> None:
         self.job: Final = job
         self.start: Final = ROOT + quoted("the name of a job", job) + b"/"
+        self.end: Final = prefix_end(self.start)
         self.live_start: Final = self.start + b"live/"
         self.ended_start: Final = self.start + b"ended/"
 
@@ -269,7 +272,7 @@ class StatusMirror(Mirror[ProgressStatus]):
     """Computes the status of a job from its keys and their events."""
 
     def __init__(self, backend: Backend, keys: ProgressKeys) -> None:
-        super().__init__(backend, *all_of(keys.start), f"the progress of {keys.job!r}")
+        super().__init__(backend, keys.start, keys.end, f"the progress of {keys.job!r}")
         self._keys = keys
         self._parts: dict[str, ProgressPart] = {}  # the latest run of each part, by name
         self._warn_once = cache(logger.warning)

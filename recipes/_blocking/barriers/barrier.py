@@ -20,8 +20,11 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Waiter
 from coord.recipes._base.waiting import WaitLimit, wait_limit
 from coord.recipes.barriers.barrier import (
+    BROKEN,
     LEAVE_SECONDS,
     MAX_PARTIES,
+    PASSED,
+    WAITING,
     Arrival,
     BarrierState,
     Round,

@@ -239,8 +239,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             pending.add([ConfigChange(state.value, state.value, (), state.stored_revision, state.error)])
         while following.active:
             before, state = state, following.follower.snapshot
-            if self._file is not None and not state.stale:
-                in_thread(self._file.save, dict(state.texts), state.revision)
+            in_thread(self._save_state, following)
             pending.add(following.follower.diff(before, state))
             if pending.change is None or pending.delay(backend.now()):
                 news.wait(pending.delay(backend.now()))
@@ -248,6 +247,10 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
                 pending.failed(error, backend.now())
             else:
                 pending.succeeded()
+
+    def _save_state(self, following: FollowTask[ConfigMirror[T]]) -> None:
+        if self._file is not None and not (state := following.follower.snapshot).stale:
+            self._file.save(dict(state.texts), state.revision)
 
     # --- changing
 

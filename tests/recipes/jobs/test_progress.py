@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coord.recipes._base.keys import all_of
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -148,7 +148,7 @@ def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
 
 def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 3)
-    monkeypatch.setattr("coord.recipes.locks.graph.BATCH", 2)
+    monkeypatch.setattr("coord.recipes._base.retry.READ_BATCH", 2)
     place = Place()
     client = place.client()
     held = [Lock(client, f"shop/{number}").acquire() for number in range(5)]
