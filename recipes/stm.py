@@ -11,8 +11,9 @@ one copy can succeed, and a failed copy shows whether an earlier one may have be
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from coord import ops
@@ -29,11 +30,9 @@ from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
 
 Result = TypeVar("Result")
-T2 = TypeVar("T2")
 
 FIRST_PAUSE: Final = 0.01  # maximum backoff after the first conflict, in seconds; doubles with each conflict
 LONGEST_PAUSE: Final = 1.0
-_TOO_MANY: Final = "too many operations"
 
 Isolation = Literal["serializable_snapshot", "serializable", "repeatable_reads", "read_committed"]
 KeyStates = Mapping[bytes, KeyValue | None]
@@ -73,27 +72,24 @@ def isolation_level(isolation: str) -> IsolationLevel:
     return _LEVELS[isolation]
 
 
+@dataclass(eq=False)
 class Attempt:
     """The reads and writes of one run of the function.
 
     Args:
-        backend: Sends the requests.
+        retrier: Sends the requests.
         level: The isolation level.
-        deadline: The deadline for reads, if any.
         known: Prefetched keys.
         revision: The revision of `known`; 0 if nothing was prefetched.
     """
 
-    def __init__(
-        self, backend: Backend, level: IsolationLevel, deadline: float | None, known: KeyStates, revision: int
-    ) -> None:
-        self._retrier = Retrier(backend, deadline)
-        self._level = level
-        self._known = known
-        self._revision = revision  # of the first read
-        self.reads: dict[bytes, KeyValue | None] = {}
-        self.writes: dict[bytes, Put | Delete] = {}
-        self.ended = False
+    _retrier: Retrier
+    _level: IsolationLevel
+    _known: KeyStates
+    _revision: int  # of the first read
+    reads: dict[bytes, KeyValue | None] = field(default_factory=dict)
+    writes: dict[bytes, Put | Delete] = field(default_factory=dict)
+    ended: bool = False
 
     async def get(self, key: bytes) -> KeyValue | None:
         """Read a key, taking buffered writes into account.
@@ -102,8 +98,7 @@ class Attempt:
             Compacted: If the transaction's revision has been compacted.
         """
         self._check_running()
-        write = self.writes.get(key)
-        if write is not None:
+        if (write := self.writes.get(key)) is not None:
             return KeyValue(key, write.value, lease=write.lease) if isinstance(write, Put) else None
         if key not in self.reads:
             self.reads[key] = self._known[key] if key in self._known else await self._read(key)
@@ -141,7 +136,7 @@ class Attempt:
         if self._level.check_writes and self._revision:
             not_read = [key for key in self.writes if key not in self.reads]
             compares += [Compare(key, Attribute.MOD, Relation.LESS, self._revision + 1) for key in not_read]
-        return Txn(tuple(compares), tuple(self.writes.values()), _read_operations(self.reads) if compares else ())
+        return Txn(tuple(compares), tuple(self.writes.values()), tuple(map(Get, self.reads)) if compares else ())
 
     @property
     def verifiable_keys(self) -> list[bytes]:
@@ -153,21 +148,28 @@ class Attempt:
             return []
         return [key for key, item in self.reads.items() if item is not None and key in self.writes]
 
+    async def commit(self) -> TxnResult:
+        """Send the commit. Unless its outcome can be verified, it is retried only if it was certainly not applied."""
+        request, retrier = self.request, self._retrier
+        with _size_checked(max(len(request.compares), len(request.then))):
+            while not self.verifiable_keys:
+                try:
+                    return await retrier.backend.txn(request, deadline=retrier.attempt())
+                except (Unavailable, CallTimeout) as error:
+                    await retrier.pause(error)
+            response, unknown = await retrier.resolve(request)
+        if unknown and not response.succeeded and not self.has_surely_failed(_states(self.reads, response)):
+            raise OutcomeUnknown("the transaction may or may not have been committed")
+        return response
+
     def has_surely_failed(self, now: KeyStates) -> bool:
         """Return whether the current state proves that no copy of the commit was or will be applied."""
-        if any(_revision_of(now.get(key)) != _revision_of(self.reads[key]) for key in self.verifiable_keys):
-            return False
-        return any(
-            item is not None and _revision_of(now.get(key)) != item.mod_revision for key, item in self.reads.items()
-        )
+        changed = self.changed_keys(now)
+        return set(changed).isdisjoint(self.verifiable_keys) and any(self.reads[key] is not None for key in changed)
 
     def changed_keys(self, now: KeyStates) -> tuple[bytes, ...]:
         """Return the keys that have changed since they were read."""
         return tuple(key for key, item in self.reads.items() if _revision_of(now.get(key)) != _revision_of(item))
-
-
-def _read_operations(keys: Iterable[bytes]) -> tuple[Get, ...]:
-    return tuple(Get(key) for key in keys)
 
 
 def _revision_of(item: KeyValue | None) -> int:
@@ -196,66 +198,31 @@ class TransactionRunner(Generic[Result]):
 
     async def execute(self, deadline: float | None) -> Result:
         """Return the result of the run that commits. `async_stm` documents the errors."""
-        known, revision = await self._read(self.prefetch, deadline)
+        retrier = Retrier(self.backend, deadline)
+        known, revision = await _prefetch(self.prefetch, retrier)
         changed: tuple[bytes, ...] = ()
         number = 0
         for number in range(1, self.max_attempts + 1):
-            attempt = Attempt(self.backend, self.level, deadline, known, revision)
+            attempt = Attempt(retrier, self.level, known, revision)
             try:
-                try:
-                    result = await self.body(attempt)
-                finally:
-                    attempt.ended = True
+                result = await self.body(attempt)
             except Compacted:
-                known, revision = await self._read(attempt.reads.keys() | set(self.prefetch), deadline)
+                known, revision = await _prefetch(attempt.reads.keys() | set(self.prefetch), retrier)
                 continue
+            finally:
+                attempt.ended = True
             if not attempt.needs_commit:
                 return result
-            response = await self._commit(attempt, deadline)
+            response = await attempt.commit()
             if response.succeeded:
                 return result
-            known, revision = _current_states(attempt, response), response.header.revision
+            known, revision = _states(attempt.reads, response), response.header.revision
             changed = attempt.changed_keys(known)
             if number < self.max_attempts and not await self._pause(number, deadline):
                 break
         raise TxnConflict(
             "the transaction conflicted with other clients in every attempt", keys=changed, attempts=number
         )
-
-    async def _read(self, keys: Collection[bytes], deadline: float | None) -> tuple[KeyStates, int]:
-        if not keys:
-            return {}, 0
-        request = Txn(then=_read_operations(keys))
-        found = await self._check_size(Retrier(self.backend, deadline).txn(request), len(keys))
-        return {key: found.range(position).first for position, key in enumerate(keys)}, found.header.revision
-
-    async def _commit(self, attempt: Attempt, deadline: float | None) -> TxnResult:
-        request = attempt.request
-        size = max(len(request.compares), len(request.then))
-        retrier = Retrier(self.backend, deadline)
-        if not attempt.verifiable_keys:
-            return await self._check_size(self._commit_once(request, retrier), size)
-        response, unknown = await self._check_size(retrier.resolve(request), size)
-        if unknown and not response.succeeded and not attempt.has_surely_failed(_current_states(attempt, response)):
-            raise OutcomeUnknown("the transaction may or may not have been committed")
-        return response
-
-    async def _commit_once(self, request: Txn, retrier: Retrier) -> TxnResult:
-        """Commit a request, retrying only while it is certain that it was not applied."""
-        while True:
-            try:
-                return await self.backend.txn(request, deadline=retrier.attempt())
-            except (Unavailable, CallTimeout) as error:
-                await retrier.pause(error)
-
-    async def _check_size(self, call: Awaitable[T2], size: int) -> T2:
-        """Await a request, converting the server's "too many operations" error to `UsageError`."""
-        try:
-            return await call
-        except RequestRefused as refused:
-            if _TOO_MANY not in str(refused):
-                raise
-            raise UsageError(f"{size} keys are more than the server accepts in one transaction", size=size) from refused
 
     async def _pause(self, number: int, deadline: float | None) -> bool:
         """Back off after a conflict. Return False if there is no time left."""
@@ -266,9 +233,28 @@ class TransactionRunner(Generic[Result]):
         return True
 
 
-def _current_states(attempt: Attempt, response: TxnResult) -> KeyStates:
-    """Extract the current state of the keys that were read from the response to a failed commit."""
-    return {key: response.range(position).first for position, key in enumerate(attempt.reads)}
+async def _prefetch(keys: Collection[bytes], retrier: Retrier) -> tuple[KeyStates, int]:
+    if not keys:
+        return {}, 0
+    with _size_checked(len(keys)):
+        found = await retrier.txn(Txn(then=tuple(map(Get, keys))))
+    return _states(keys, found), found.header.revision
+
+
+def _states(keys: Iterable[bytes], response: TxnResult) -> KeyStates:
+    """Return the state of the keys that a transaction has read."""
+    return {key: response.range(position).first for position, key in enumerate(keys)}
+
+
+@contextmanager
+def _size_checked(size: int) -> Iterator[None]:
+    """Convert the server's "too many operations" error to `UsageError`."""
+    try:
+        yield
+    except RequestRefused as refused:
+        if "too many operations" not in str(refused):
+            raise
+        raise UsageError(f"{size} keys are more than the server accepts in one transaction", size=size) from refused
 
 
 class AsyncTransaction:

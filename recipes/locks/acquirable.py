@@ -104,7 +104,7 @@ class AsyncAcquirable(AsyncGuarded[A]):
             guard = await self._acquire(self._timeout, caller)
         else:
             try:
-                guard = await self._take(self._wait_time(timeout) if blocking else 0, caller)
+                guard = await self._acquire(self._wait_time(timeout) if blocking else 0, caller, name_holder=False)
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
@@ -190,21 +190,18 @@ class AsyncAcquirable(AsyncGuarded[A]):
     def _wait_time(timeout: Timeout) -> Timeout:
         return None if timeout == -1 else timeout
 
-    async def _take(self, timeout: Timeout, caller: object) -> A:
-        if self._releasing:
-            await async_finish_releases(self._releasing)
-        backend = self._client._backend
-        return await self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
-
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
         return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
 
-    async def _acquire(self, timeout: Timeout, caller: object) -> A:
+    async def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
+        if self._releasing:
+            await async_finish_releases(self._releasing)
+        backend = self._client._backend
         try:
-            return await self._take(timeout, caller)
+            return await self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
         except LockTimeout as late:
-            raise await self._with_holder(late) from None
+            raise (await self._with_holder(late) if name_holder else late) from None
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
 

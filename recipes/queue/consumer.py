@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import closing
 from typing import Final, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
@@ -165,8 +166,7 @@ class Consumer:
         keys, first_due = self._keys, page.first_due
         targets = [WatchTarget(*all_of(prefix), deletes=False) for prefix in (keys.ready, keys.delayed)]
         targets += [WatchTarget(*all_of(keys.taken), puts=False), *map(WatchTarget, self._head.gate_keys)]
-        watch = self._backend.watch(targets, from_revision=page.revision + 1)
-        try:
+        with closing(self._backend.watch(targets, from_revision=page.revision + 1)) as watch:
             while True:
                 try:
                     until = self._wake_at(first_due, retrier.deadline)
@@ -185,8 +185,6 @@ class Consumer:
                     return self._page_with(page, ready, batch.revision)
                 if self._orphaned_job(batch):
                     return None
-        finally:
-            watch.close()
 
     def _wake_at(self, first_due: int | None, deadline: float | None) -> float | None:
         """Return the deadline or the due time of the first delayed job, whichever is earlier."""

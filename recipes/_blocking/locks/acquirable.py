@@ -70,7 +70,7 @@ class Acquirable(Guarded[A]):
             guard = self._acquire(self._timeout, caller)
         else:
             try:
-                guard = self._take(self._wait_time(timeout) if blocking else 0, caller)
+                guard = self._acquire(self._wait_time(timeout) if blocking else 0, caller, name_holder=False)
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
@@ -156,21 +156,18 @@ class Acquirable(Guarded[A]):
     def _wait_time(timeout: Timeout) -> Timeout:
         return None if timeout == -1 else timeout
 
-    def _take(self, timeout: Timeout, caller: object) -> A:
-        if self._releasing:
-            finish_releases(self._releasing)
-        backend = self._client._backend
-        return self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
-
     def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
         return run_blocking(self._queue(backend).take(describe_caller(self._client), options, own))
 
-    def _acquire(self, timeout: Timeout, caller: object) -> A:
+    def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
+        if self._releasing:
+            finish_releases(self._releasing)
+        backend = self._client._backend
         try:
-            return self._take(timeout, caller)
+            return self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
         except LockTimeout as late:
-            raise self._with_holder(late) from None
+            raise (self._with_holder(late) if name_holder else late) from None
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
 
