@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.locks.synchronized import P, R
-    from coord.recipes.membership.monitor import AsyncMonitor, OnEvent
+    from coord.recipes.membership.monitor import AsyncMonitor
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob
@@ -574,7 +574,7 @@ def service(service: str, *, address: Address, **options: Unpack[RegisterOptions
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
     application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly. Can also be used as a context manager, which returns the registration.
+    instance is deregistered promptly.
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
@@ -761,22 +761,14 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
     return AsyncParty(default_or_later(), name, timeout=timeout)
 
 
-def monitor(
-    party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, timeout: Timeout = DEFAULT
-) -> AsyncMonitor:
+def monitor(party: str) -> AsyncMonitor:
     """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
     slow consumer does not delay others, and misses only events that have been compacted.
 
-    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
-
     Args:
         party: The name of the party.
-        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
-            separate thread.
-        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
-        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -791,7 +783,7 @@ def monitor(
     """
     from coord.recipes.membership.monitor import AsyncMonitor
 
-    return AsyncMonitor(default_or_later(), party, on_event=on_event, mass=mass, timeout=timeout)
+    return AsyncMonitor(default_or_later(), party)
 
 
 def config(
@@ -863,9 +855,7 @@ def config(
     )
 
 
-def cache(
-    key: str | bytes, *, prefix: bool = True, max_bytes: int | None = None, timeout: Timeout = DEFAULT
-) -> AsyncKeyCache:
+def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) -> AsyncKeyCache:
     """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
@@ -875,11 +865,10 @@ def cache(
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
-        max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
+        UsageError: If a single key is empty.
 
     Example:
         >>> import coord
@@ -891,7 +880,7 @@ def cache(
     """
     from coord.recipes.cache import AsyncKeyCache
 
-    return AsyncKeyCache(default_or_later(), key, prefix=prefix, max_bytes=max_bytes, timeout=timeout)
+    return AsyncKeyCache(default_or_later(), key, prefix=prefix, timeout=timeout)
 
 
 async def stm(

@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
-    from coord.recipes.membership.monitor import OnEvent
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
@@ -576,7 +575,7 @@ def service(service: str, *, address: Address, **options: Unpack[RegisterOptions
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
     application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly. Can also be used as a context manager, which returns the registration.
+    instance is deregistered promptly.
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
@@ -763,20 +762,14 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> Party:
     return Party(default_or_later(), name, timeout=timeout)
 
 
-def monitor(party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, timeout: Timeout = DEFAULT) -> Monitor:
+def monitor(party: str) -> Monitor:
     """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
     slow consumer does not delay others, and misses only events that have been compacted.
 
-    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
-
     Args:
         party: The name of the party.
-        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
-            separate thread.
-        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
-        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -791,7 +784,7 @@ def monitor(party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, t
     """
     from coord.recipes._blocking.membership.monitor import Monitor
 
-    return Monitor(default_or_later(), party, on_event=on_event, mass=mass, timeout=timeout)
+    return Monitor(default_or_later(), party)
 
 
 def config(
@@ -863,9 +856,7 @@ def config(
     )
 
 
-def cache(
-    key: str | bytes, *, prefix: bool = True, max_bytes: int | None = None, timeout: Timeout = DEFAULT
-) -> KeyCache:
+def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) -> KeyCache:
     """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
@@ -875,11 +866,10 @@ def cache(
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
-        max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
+        UsageError: If a single key is empty.
 
     Example:
         >>> import coord
@@ -891,7 +881,7 @@ def cache(
     """
     from coord.recipes._blocking.cache import KeyCache
 
-    return KeyCache(default_or_later(), key, prefix=prefix, max_bytes=max_bytes, timeout=timeout)
+    return KeyCache(default_or_later(), key, prefix=prefix, timeout=timeout)
 
 
 def stm(
