@@ -123,7 +123,7 @@ class _Tasks(Generic[T]):
         handle = self._new_task(self._backend, function, name)
         self._handles[handle] = None
         if self._closed:
-            handle.end()  # a concurrent `close` may have missed this task
+            handle.end()  # type: ignore[unreachable]  # a concurrent `close` may have missed this task
         return handle
 
 
@@ -222,12 +222,16 @@ class AsyncBackgroundTask(_Task):
     def __init__(self, backend: BackendBase, function: TaskFunction, name: str) -> None:
         super().__init__(backend, name)
         self._task = asyncio.create_task(self._run(function), name=f"coord-{name}")
-        self._stop.listen(self._task.cancel)
 
     @property
     def running(self) -> bool:
         """Whether the task is running."""
         return self._generation == fork.generation and not self._task.done()
+
+    def end(self) -> None:
+        """Cancel the task without waiting."""
+        super().end()
+        self._task.cancel()
 
     async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
         """Cancel the task. Return whether it finished within `timeout` seconds."""

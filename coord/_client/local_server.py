@@ -30,6 +30,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -265,24 +266,25 @@ class LocalServer:
         If an earlier call started a server that is not ready yet, wait for that one. A call with a short timeout must
         not kill it, or a series of such calls would keep killing each other's servers.
         """
-        log = _Log(self.directory / "server.log")
+        log = self.directory / "server.log"
+        excerpt = partial(_log_excerpt, log, log.stat().st_size if log.exists() else 0)
         child = _children.get(self.directory)
         if child is not None and child.poll() is not None:
             child = None  # an earlier server that has since exited
         while not self._connects():
             if child is not None and child.poll() is not None:
                 if not self._data_locked():
-                    raise LocalServerError(f"the local server ended with status {child.returncode}{log.excerpt()}")
+                    raise LocalServerError(f"the local server ended with status {child.returncode}{excerpt()}")
                 child = None  # another process started one concurrently
             if child is None and self._data_locked():
                 self._check_host()
             elif child is None:
-                child = self._spawn(log.path)
+                child = self._spawn(log)
             if time.monotonic() > deadline:
                 if child is not None and timeout_error is LocalServerError:
                     child.kill()
                     child.wait()
-                raise timeout_error(f"the local server was not ready in time{log.excerpt()}")
+                raise timeout_error(f"the local server was not ready in time{excerpt()}")
             time.sleep(_POLL_SECONDS)
 
     def _check_host(self) -> None:
@@ -339,17 +341,10 @@ def _python_path() -> list[str]:
     return [*processes.standard_library_path(), *map(os.path.abspath, sys.path)]
 
 
-class _Log:
-    """New output in the server's log, so that an old traceback is not blamed for a new failure."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._start_offset = path.stat().st_size if path.exists() else 0
-
-    def excerpt(self, size: int = 2000) -> str:
-        """Return the tail of the log, for appending to an error message."""
-        try:
-            new = self.path.read_bytes()[self._start_offset :][-size:].decode("utf-8", "replace")
-        except OSError as error:
-            return f"; its log {self.path} cannot be read: {error}"
-        return f"; the end of its log {self.path}:\n{new}" if new else f"; its log is {self.path}"
+def _log_excerpt(path: Path, offset: int) -> str:
+    """Return the end of the log for an error message. An old traceback before `offset` is not blamed for a failure."""
+    try:
+        new = path.read_bytes()[offset:][-2000:].decode("utf-8", "replace")
+    except OSError as error:
+        return f"; its log {path} cannot be read: {error}"
+    return f"; the end of its log {path}:\n{new}" if new else f"; its log is {path}"

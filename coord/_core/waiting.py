@@ -27,7 +27,7 @@ T = TypeVar("T")
 MAX_SLEEP: Final = LONGEST_WAIT
 """Maximum seconds a thread or task sleeps before checking the clock again."""
 
-Post = Callable[[], object]
+Post = Callable[[], None]
 Listen = Callable[[Post], Callable[[], None]]
 """Registers a callback with an event source and returns a function that removes it."""
 

@@ -57,9 +57,7 @@ NOT_TAKEN: Final = Status(statuses.UNAVAILABLE, "the server did not process the 
 
 _BY_TEXT: Final[dict[str, Row]] = {
     statuses.COMPACTED.text: Row(errors.Compacted),
-    statuses.FUTURE_REVISION.text: _REFUSED,
     statuses.LEASE_NOT_FOUND.text: Row(errors.LeaseNotFound),
-    statuses.LEASE_EXISTS.text: _REFUSED,
     statuses.NO_SPACE.text: Row(errors.SpaceExceeded),
     statuses.REQUEST_TOO_LARGE.text: Row(errors.RequestTooLarge),
     statuses.PERMISSION_DENIED_STATUS.text: Row(errors.PermissionDenied),

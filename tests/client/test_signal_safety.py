@@ -65,7 +65,7 @@ def test_a_response_during_another(elsewhere: bool) -> None:
                 answer(known, sent, 9)
 
         interrupt.during(work, handler)
-        assert known.mark == Mark(0, 1, 9 if interrupt.happened else 7, 2)
+        assert known.mark == (0, 9 if interrupt.happened else 7, 2)
 
 
 def test_a_loss_during_its_own_report_is_reported_once() -> None:
@@ -84,7 +84,7 @@ def test_a_loss_during_its_own_report_is_reported_once() -> None:
                 raised.append(error)
 
         interrupt.during(another, another)
-        assert (len(reported), len(raised), known.mark) == (1, 1, Mark(1, 2, 3, 2))
+        assert (len(reported), len(raised), known.mark) == (1, 1, (1, 3, 2))
 
 
 def test_an_endpoint_that_fails_while_it_is_being_chosen() -> None:

@@ -11,20 +11,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from heapq import heappushpop
-from typing import NamedTuple
 
 from coord._client.connection.health import HealthMonitor
 from coord._core import clock
 from coord.errors import HistoryLost
 
-
-class Mark(NamedTuple):
-    """A snapshot of what is known about the cluster. `epoch` counts how many times the history was lost."""
-
-    epoch: int
-    cluster_id: int
-    revision: int
-    term: int
+Mark = tuple[int, int, int]
+"""How many times the history was lost, and the revision and the term that are known since then."""
 
 
 @dataclass(slots=True)
@@ -62,7 +55,7 @@ class History:
     def mark(self) -> Mark:
         """The current state. Read it before sending a request, and pass it to `seen` with the response."""
         epoch = self._epoch
-        return Mark(epoch.number, epoch.cluster_id, epoch.revision[0], epoch.term[0])
+        return epoch.number, epoch.revision[0], epoch.term[0]
 
     def on_lost(self, listener: Callable[[HistoryLost], None]) -> Callable[[], None]:
         """Call `listener` on every loss, in the thread that detected it. Returns a function that removes it."""
@@ -83,14 +76,15 @@ class History:
             HistoryLost: If the response is from another cluster or an older state. Raised once per loss.
         """
         epoch = self._epoch
-        if sent.epoch != epoch.number:
+        sent_epoch, sent_revision, sent_term = sent
+        if sent_epoch != epoch.number:
             return  # the loss has already been reported
         if cluster_id and epoch.cluster_id and cluster_id != epoch.cluster_id:
             text = f"another cluster responded: its ID is {cluster_id:x}, expected {epoch.cluster_id:x}"
-        elif linearizable and revision < sent.revision:
-            text = f"the cluster went back in time: revision {revision} after seeing {sent.revision}"
-        elif linearizable and 0 < term < sent.term:
-            text = f"the cluster went back in time: term {term} after seeing {sent.term}"
+        elif linearizable and revision < sent_revision:
+            text = f"the cluster went back in time: revision {revision} after seeing {sent_revision}"
+        elif linearizable and 0 < term < sent_term:
+            text = f"the cluster went back in time: term {term} after seeing {sent_term}"
         else:
             epoch.cluster_id = epoch.cluster_id or cluster_id
             if linearizable:
@@ -102,9 +96,9 @@ class History:
             cluster_id=cluster_id,
             expected_cluster_id=epoch.cluster_id,
             revision=revision,
-            seen_revision=sent.revision,
+            seen_revision=sent_revision,
             term=term,
-            seen_term=sent.term,
+            seen_term=sent_term,
         )
         if not linearizable:
             revision = term = 0

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import math
 import secrets
+import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from coord._client.leases.declarations import Declaration, Stage
@@ -48,7 +48,6 @@ class Keeper:
     Args:
         wake: Makes the driver poll. It is called from any thread and during a garbage collection, where a `Waker` works
             and a `threading.Condition` does not.
-        lock: A reentrant lock, or None in single-threaded use.
         clock: The clock used to measure leases.
         lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
@@ -63,13 +62,11 @@ class Keeper:
         self,
         *,
         wake: Callable[[], None],
-        lock: AbstractContextManager[object] | None = None,
         clock: Callable[[], float] = system_clock,
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
     ) -> None:
-        lock = nullcontext() if lock is None else lock
-        self._context = KeeperContext(lock, clock, wake, on_lease_lost=on_lease_lost)
+        self._context = KeeperContext(clock, wake, on_lease_lost, threading.RLock())
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
         self.declarations: list[Declaration] = []
@@ -79,7 +76,9 @@ class Keeper:
         self._farewell_deadline = math.inf  # shutdown waits until then for the final values of declared keys
 
     def __repr__(self) -> str:
-        return f"<Keeper sessions={len(self._sessions)} tickets={len(self.ledger)} kept={len(self.declarations)}>"
+        return (
+            f"<Keeper sessions={len(self._sessions)} tickets={len(self.ledger.tickets)} kept={len(self.declarations)}>"
+        )
 
     # --- sessions, in any thread
 
@@ -169,12 +168,9 @@ class Keeper:
             for session in self._sessions:
                 session.lose(cause, self._context.clock())
 
-    def lose_after_fork(self, lock: AbstractContextManager[object]) -> None:
-        """Drop all state in a forked child, since it belongs to the parent. No callbacks are called.
-
-        `lock` replaces the old one, which a thread of the parent may have held.
-        """
-        self._context.lock = lock
+    def lose_after_fork(self) -> None:
+        """Drop all state in a forked child, since it belongs to the parent. No callbacks are called."""
+        self._context.lock = threading.RLock()  # a thread of the parent may have held the old one
         self._context.wake = lambda: None
         for declaration in self.declarations:
             declaration.end(ForkedError("the parent process keeps this key; declare it again in the child"))
@@ -190,7 +186,7 @@ class Keeper:
     def tickets(self) -> list[Ticket]:
         """Return a copy of the ledger's tickets, oldest first."""
         with self._context.lock:
-            return self.ledger.tickets
+            return list(self.ledger.tickets.values())
 
     def declare(
         self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False

@@ -46,25 +46,20 @@ class Ledger:
 
     **Threads.** The backend calls the first group of methods from any thread, and they acquire the keeper's lock. The
     keeper calls the second group with the lock held.
+
+    Attributes:
+        tickets: All tickets by key, oldest first.
     """
 
     def __init__(self, context: KeeperContext) -> None:
         self._context = context
         self._serial = 0
-        self._tickets: dict[bytes, Ticket] = {}
+        self.tickets: dict[bytes, Ticket] = {}
         self._deleting: dict[bytes, Ticket] = {}  # keys for the keeper to delete, including repeat deletions
         self._limited: dict[bytes, Ticket] = {}  # tickets with an expiry time
         self._reusable: dict[bytes, list[bytes]] = {}  # reusable keys, by prefix
         self._collected: deque[bytes] = deque()  # keys of tickets whose holder was garbage collected
         self._backoff = Backoff(first=0.1, limit=2.0)
-
-    def __len__(self) -> int:
-        return len(self._tickets)
-
-    @property
-    def tickets(self) -> list[Ticket]:
-        """Return a copy of all tickets, oldest first."""
-        return list(self._tickets.values())
 
     # --- for the backend, in any thread
 
@@ -78,7 +73,7 @@ class Ledger:
             else:
                 self._serial += 1
                 key = b"%s%x" % (prefix, self._serial)
-            ticket = self._tickets[key] = Ticket(self, session, key, prefix if again else None)
+            ticket = self.tickets[key] = Ticket(self, session, key, prefix if again else None)
             if holder is not None:
                 self.hold(ticket, holder)
             return ticket
@@ -181,7 +176,7 @@ class Ledger:
     def _remove(self, ticket: Ticket) -> None:
         ticket.owner = TicketOwner.NOBODY
         ticket.holder = None
-        self._tickets.pop(ticket.key, None)
+        self.tickets.pop(ticket.key, None)
         self._deleting.pop(ticket.key, None)
         self._limited.pop(ticket.key, None)
 
@@ -189,7 +184,7 @@ class Ledger:
 
     def remove_session(self, session: LeaseSession) -> None:
         """Drop the tickets of a session whose lease is gone, along with its keys."""
-        for ticket in [*self._tickets.values(), *self._deleting.values()]:
+        for ticket in [*self.tickets.values(), *self._deleting.values()]:
             if ticket.session is session:
                 self._remove(ticket)
         lease = b"/%x-" % session.lease
@@ -207,7 +202,7 @@ class Ledger:
     def poll(self, now: float, requests: list[Request]) -> None:
         """Release expired tickets and those of collected guards, and issue the deletions that are due."""
         while self._collected:
-            ticket = self._tickets.get(self._collected.popleft())
+            ticket = self.tickets.get(self._collected.popleft())
             if ticket is not None and ticket.owner is TicketOwner.GUARD:
                 self.release(ticket, now)
         for ticket in [each for each in self._limited.values() if each.expires_at <= now]:

@@ -20,7 +20,7 @@ class KeeperContext:
     """Shared by the keeper, its ledger, its sessions and its declarations.
 
     Attributes:
-        lock: A reentrant lock that guards every change, or any context manager in single-threaded use.
+        lock: A reentrant lock that guards every change.
         clock: The clock used to measure leases.
         wake: Makes the keeper's thread poll. May be called from any thread and during a garbage collection.
         next_poll: When the keeper's thread polls next unless it is woken.
@@ -28,12 +28,12 @@ class KeeperContext:
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
     """
 
-    lock: AbstractContextManager[object]
     clock: Callable[[], float]
     wake: Callable[[], None]
+    on_lease_lost: Callable[[LeaseLost], None]
+    lock: AbstractContextManager[object]
     next_poll: float = math.inf
     callbacks: deque[Callable[[], None]] = field(default_factory=deque)
-    on_lease_lost: Callable[[LeaseLost], None] = lambda _: None
 
     def poll_by(self, instant: float) -> None:
         """Wake the keeper's thread if it would otherwise sleep past `instant`. The caller holds the lock.

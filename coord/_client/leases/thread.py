@@ -67,7 +67,7 @@ class KeeperThread:
         self._waker = Waker()
         self.ended = OneShotEvent()
         on_lease_lost = self._history.monitor.lease_lost
-        self.keeper = Keeper(wake=self._waker.post, lock=threading.RLock(), on_lease_lost=on_lease_lost)
+        self.keeper = Keeper(wake=self._waker.post, on_lease_lost=on_lease_lost)
         self._started: list[threading.Thread] = []  # only the first one runs the loop
         self._thread: threading.Thread | None = None
 
@@ -112,7 +112,7 @@ class KeeperThread:
         """Start over in a forked child. The thread, connections and leases belong to the parent."""
         inherited = self.keeper
         self._reset()
-        inherited.lose_after_fork(threading.RLock())
+        inherited.lose_after_fork()
 
     def _call_in_thread(self, event: Callable[[], None]) -> None:
         """Schedule a callback on the keeper's thread. Safe to call from finalizers and signal handlers."""

@@ -53,7 +53,7 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     answered(core, 1, None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, ENDPOINT)
-    assert core.history.mark.epoch == 0
+    assert core.history.mark[0] == 0
 
 
 def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
@@ -67,7 +67,7 @@ def test_a_strangers_status_is_not_what_the_own_cluster_is_measured_by() -> None
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, None)
-    assert core.history.mark.epoch == 0
+    assert core.history.mark[0] == 0
 
 
 # --- what is logged when nobody answers

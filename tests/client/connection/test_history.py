@@ -22,7 +22,7 @@ def test_a_lower_revision_is_reported_once() -> None:
     with pytest.raises(HistoryLost) as caught:
         answer(history, 3)
     assert (caught.value.revision, caught.value.seen_revision) == (3, 9)
-    assert history.mark == Mark(1, 1, 3, 2)
+    assert history.mark == (1, 3, 2)
     answer(history, 3)
     answer(history, 4)
 
@@ -49,9 +49,9 @@ def test_serializable_responses_may_be_old() -> None:
     answer(history, 9)
     answer(history, 3, linear=False)
     answer(history, 0, cluster=0, term=0, linear=False)
-    assert history.mark.revision == 9
+    assert history.mark[1] == 9
     answer(history, 20, linear=False)
-    assert history.mark.revision == 9
+    assert history.mark[1] == 9
 
 
 def test_concurrent_responses_arrive_in_any_order() -> None:
@@ -60,7 +60,7 @@ def test_concurrent_responses_arrive_in_any_order() -> None:
     early = history.mark
     answer(history, 9, sent=early)
     answer(history, 6, sent=early)
-    assert history.mark.revision == 9
+    assert history.mark[1] == 9
     with pytest.raises(HistoryLost):
         answer(history, 4, sent=early)
 
@@ -73,7 +73,7 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
         answer(history, 1, sent=early, cluster=2)
     answer(history, 1, sent=early, cluster=2)
     answer(history, 2, cluster=2)
-    assert history.mark.epoch == 1
+    assert history.mark[0] == 1
 
 
 def test_many_threads_report_a_loss_once() -> None:
@@ -112,4 +112,4 @@ def test_listeners() -> None:
     forget()
     history.reset(HistoryLost("again"))
     assert len(reported) == 1
-    assert history.mark.epoch == 2
+    assert history.mark[0] == 2

@@ -70,7 +70,6 @@ class Driver(Inbox):
     def do(self, step: Callable[[], Any], now: float) -> list[Any]:
         machine, self._done = self.machine, []
         before = list(machine.watchers)
-        self._error = None
         try:
             self._done += filter(None, [step()])
             if self.open:

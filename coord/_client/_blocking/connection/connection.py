@@ -253,8 +253,8 @@ class Connection(_Owner):
                     failure.sent = False
                     raise
                 if failure.status.text != statuses.AUTH_NOT_ENABLED.text:
-                    facts = {"endpoint": pool.endpoint.address, "user": login.user}
-                    raise status.error(failure.status, write=False, **facts) from failure.__cause__
+                    where = pool.endpoint.address
+                    raise status.error(failure.status, write=False, endpoint=where, user=login.user) from None
                 login.not_enabled()
             else:
                 login.last_password = password

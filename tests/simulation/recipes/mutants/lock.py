@@ -60,7 +60,7 @@ def go_keys(stack: contextlib.ExitStack) -> None:
     ) -> Ticket:
         session.check()
         ticket = Ticket(self, session, b"%s/%x" % (name, session.lease))
-        self._tickets[ticket.key] = ticket
+        self.tickets[ticket.key] = ticket
         if holder is not None:
             self.hold(ticket, holder)
         return ticket

@@ -110,7 +110,7 @@ def _(stack: contextlib.ExitStack) -> None:
         if isinstance(claimed, HeadPage):
             claimed = await self._wait_for_job(ticket, terms)
         job = own(claimed)
-        backend.keeper.ledger._tickets[ticket.key] = ticket
+        backend.keeper.ledger.tickets[ticket.key] = ticket
         backend.hold(ticket, job)
         return job
 

@@ -175,7 +175,7 @@ class ElectionScenario(LockScenario):
         session = await backend.session(world.ttl, deadline=None)
         ledger = client.keeper.ledger
         ticket = Ticket(ledger, session, b"%s/%x" % (NAME, session.lease))
-        ledger._tickets[ticket.key] = ticket
+        ledger.tickets[ticket.key] = ticket
         try:
             claim = Txn((missing(ticket.key),), (Put(ticket.key, b"go", session.lease),))
             await backend.claim(ticket, claim, deadline=backend.now() + 2.0)
