@@ -47,7 +47,7 @@ class History:
 
     def __init__(self) -> None:
         self._epoch = _Epoch(0, 0, [0], [0])
-        self._listeners: list[Callable[[HistoryLost], None]] = []
+        self._listeners: dict[object, Callable[[HistoryLost], None]] = {}
         self.monitor = HealthMonitor()
         self.lost_at = -math.inf
 
@@ -57,10 +57,11 @@ class History:
         epoch = self._epoch
         return epoch.number, epoch.revision[0], epoch.term[0]
 
-    def on_lost(self, listener: Callable[[HistoryLost], None]) -> Callable[[], None]:
+    def on_lost(self, listener: Callable[[HistoryLost], None]) -> Callable[[], object]:
         """Call `listener` on every loss, in the thread that detected it. Returns a function that removes it."""
-        self._listeners.append(listener)
-        return lambda: self._listeners.remove(listener)
+        token = object()
+        self._listeners[token] = listener
+        return lambda: self._listeners.pop(token, None)
 
     def seen(self, sent: Mark, cluster_id: int, revision: int, term: int, linearizable: bool) -> None:
         """Check and record the header of a response.
@@ -118,6 +119,6 @@ class History:
         if successor is not new:
             return False
         self.lost_at = clock.now()
-        for listener in tuple(self._listeners):
+        for listener in self._listeners.copy().values():
             listener(lost)
         return True
