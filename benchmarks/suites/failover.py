@@ -38,7 +38,7 @@ async def outage(leader: ServerProcess, follower: ServerProcess) -> float:
     sequential writer would measure its own timeout.
     """
     async with grpc.aio.insecure_channel(follower.target) as channel, asyncio.timeout(TIMEOUT):
-        put = channel.unary_unary(methods.PUT.path)
+        put = channel.unary_unary(methods.KV_PUT.path)
         acknowledged: list[float] = []
 
         async def write() -> None:

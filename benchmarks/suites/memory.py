@@ -41,7 +41,7 @@ def fill(kind: str, keys: int) -> Sample:
 
 def load(server: ServerProcess, keys: int) -> None:
     with grpc.insecure_channel(server.target) as channel:
-        txn = channel.unary_unary(methods.TXN.path, rpc_pb2.TxnRequest.SerializeToString)
+        txn = channel.unary_unary(methods.KV_TXN.path, rpc_pb2.TxnRequest.SerializeToString)
         pending: deque[grpc.Future] = deque()
         for first in range(0, keys, PUTS_PER_TXN):
             request = rpc_pb2.TxnRequest()

@@ -14,6 +14,7 @@ from benchmarks.measuring import SERVERS, Figure, Run, Sample
 from benchmarks.programs import etcd_version
 from benchmarks.streams import open_stream
 from coord._wire import methods, rpc_pb2
+from coord.errors import CoordError
 from tests.support.servers import ServerProcess, leader_of, running_cluster
 
 CLIENTS = 100
@@ -21,7 +22,7 @@ WATCHERS = 10_000
 LEASES = 100_000
 TTL = 20
 RENEWAL_INTERVAL = TTL / 3  # as in etcd's client
-GRANT_TIMEOUT = 90
+GRANT_SECONDS = 60
 CONCURRENT_GRANTS = 1_000
 
 
@@ -98,18 +99,19 @@ def leases(kind: str, count: int) -> Sample:
     with running_cluster(kind) as members:
         targets = [member.target for member in members]
         renewers = [Renewer(targets[number % 3 :] + targets[: number % 3]) for number in range(CLIENTS)]
-        kept = asyncio.run(keep_leases(members, renewers, count))
+        granted, kept = asyncio.run(keep_leases(members, renewers, count))
     return {
-        Figure(f"leases kept, of {count:,}", "leases", higher_is_better=True): kept,
+        Figure(f"granted, of {count:,}", "leases", higher_is_better=True): granted,
+        Figure("kept through a change of leader", "leases", higher_is_better=True): kept,
         Figure("longest time between two renewals of a lease", "s"): max(each.longest_interval for each in renewers),
     }
 
 
-async def keep_leases(members: Sequence[ServerProcess], renewers: Sequence[Renewer], count: int) -> int:
-    """Grant the leases, kill the leader, and return how many leases are renewed more than a TTL later."""
+async def keep_leases(members: Sequence[ServerProcess], renewers: Sequence[Renewer], count: int) -> tuple[int, int]:
+    """Grant the leases and kill the leader. Return how many were granted, and how many are alive a TTL later."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(each.run(RENEWAL_INTERVAL * n / CLIENTS)) for n, each in enumerate(renewers)]
-        await grant(await asyncio.to_thread(leader_of, members), renewers, count)
+        granted = await grant(await asyncio.to_thread(leader_of, members), renewers, count)
         (await asyncio.to_thread(leader_of, members)).kill()
         # A new leader resets all leases to their full TTL, so an earlier renewal would prove nothing.
         proof = time.monotonic() + TTL + 3
@@ -119,16 +121,27 @@ async def keep_leases(members: Sequence[ServerProcess], renewers: Sequence[Renew
                 break
         for task in tasks:
             task.cancel()
-    return sum(renewed >= proof for each in renewers for renewed in each.renewed.values())
+    return granted, sum(renewed >= proof for each in renewers for renewed in each.renewed.values())
 
 
-async def grant(leader: ServerProcess, renewers: Sequence[Renewer], count: int) -> None:
+async def grant(leader: ServerProcess, renewers: Sequence[Renewer], count: int) -> int:
+    """Grant the leases, and return their number, which is lower if renewals leave the cluster too little time."""
     owners = itertools.islice(itertools.cycle(renewers), count)
+    granted = 0
 
     async def work() -> None:
+        nonlocal granted
         for owner in owners:
-            lease = await client.lease.grant(TTL)
+            lease = None
+            while lease is None:
+                try:
+                    lease = await client.lease.grant(TTL)
+                except CoordError:  # an overloaded cluster rejects requests or lets them time out
+                    await asyncio.sleep(0.1)
             owner.renewed[lease.id] = time.monotonic()
+            granted += 1
 
-    async with asyncio.timeout(GRANT_TIMEOUT), coord.aio.connect(leader.endpoint, timeout=GRANT_TIMEOUT) as client:
-        await asyncio.gather(*(work() for _ in range(CONCURRENT_GRANTS)))
+    async with coord.aio.connect(leader.endpoint) as client:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(work() for _ in range(CONCURRENT_GRANTS))), GRANT_SECONDS)
+    return granted

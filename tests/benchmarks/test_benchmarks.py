@@ -1,0 +1,46 @@
+"""The benchmarks compute their figures correctly, and docs/performance.md shows the saved results."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import page, results
+from benchmarks.__main__ import SUITES
+from benchmarks.measuring import MAX_FAILURES, Figure, Run
+from benchmarks.suites.locks import HANDOVER, IN_ORDER, LONGEST_WAIT, Turn, summarize
+
+
+def test_the_page_shows_the_saved_results() -> None:
+    """After a change, run ``python -m benchmarks --redraw``."""
+    text = page.PATH.read_text(encoding="utf-8")
+    assert page.render(text, results.load()) == text
+    assert all(f"<!-- {name} -->\n|" in text for name in SUITES)
+
+
+@pytest.mark.parametrize(("higher_is_better", "expected"), [(True, 4), (False, 0.25)])
+def test_a_ratio_above_one_favors_the_subject(higher_is_better: bool, expected: float) -> None:
+    series = results.Series(unit="", higher_is_better=higher_is_better, rounds={"a": [8, 1, 90], "b": [2]})
+    assert results.advantage(series, "a", "b") == expected
+    assert results.advantage(series, "a", "missing") is None
+
+
+def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
+    run, figure = Run(), Figure("speed", "m/s")
+    run.compare("race", {"broken": lambda: {figure: 1 / 0}, "working": lambda: {figure: 3}}, rounds=5)
+    assert run.samples == {figure: {"working": [3] * 5}}
+    assert run.failures == ["race: broken"] * MAX_FAILURES
+
+
+def test_a_turn_that_overtakes_a_waiter_is_out_of_order() -> None:
+    turns = [
+        Turn(requested=1, acquired=12, released=13),
+        Turn(requested=0, acquired=0, released=4),
+        Turn(requested=2, acquired=5, released=10),
+        Turn(requested=3, acquired=20, released=21),
+    ]
+    assert summarize(turns) == {HANDOVER: 2_000, IN_ORDER: 75, LONGEST_WAIT: 17_000}
+
+
+def test_overlapping_turns_are_an_error() -> None:
+    with pytest.raises(RuntimeError, match="at the same time"):
+        summarize([Turn(requested=0, acquired=0, released=2), Turn(requested=0, acquired=1, released=3)])
