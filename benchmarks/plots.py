@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import matplotlib
 from matplotlib.axes import Axes
@@ -17,7 +18,7 @@ from tests.support.servers import ROOT
 
 ASSETS = ROOT / "docs" / "assets"
 TEXT, BLUE, GRAY = "#747d87", "#2f81f7", "#9aa3ad"
-STYLE = {
+STYLE: dict[Any, object] = {
     "font.size": 10.5,
     "font.sans-serif": ["DejaVu Sans", "Helvetica", "Arial"],
     "text.color": TEXT,
@@ -47,10 +48,9 @@ def server_plot(figures: dict[str, Series]) -> Figure:
     ratios = {label: ratio for label, series in figures.items() if (ratio := advantage(series, "coord", "etcd"))}
     figure = Figure(figsize=(8.5, 4.6), layout="constrained")
     axes = figure.subplots()
-    labels = [f"{ratio:.2f}" for ratio in ratios.values()]
     bars(axes, list(ratios), list(ratios.values()), [BLUE if ratio >= 1 else GRAY for ratio in ratios.values()])
-    for row, (label, ratio) in enumerate(zip(labels, ratios.values(), strict=True)):
-        annotate(axes, label, max(ratio, 1), row)  # to the right of the line
+    for row, ratio in enumerate(ratios.values()):
+        annotate(axes, f"{ratio:.2f}", max(ratio, 1), row)  # to the right of the line
     axes.axvline(1, color=TEXT, linewidth=1, linestyle="--")
     axes.set_xticks([1], ["etcd = 1"], color=TEXT)
     axes.set_title("Speed of coord's server relative to etcd (higher is better)")

@@ -27,7 +27,7 @@ AFTER_KILL = Figure("wait after kill -9", "s")
 CYCLES = 200
 WARMUP_CYCLES = 2_000  # ZooKeeper is slow until the JVM has compiled it
 CONTENDERS = 50
-CONTENTION_MS = 1_500
+CONTENTION_SECONDS = 1
 HOLD_SECONDS = 0.001
 PAUSE_SECONDS = 0.005  # without it, an unfair lock would stay with one process, and there would be no handover
 
@@ -51,11 +51,10 @@ def measure(run: Run) -> None:
                 cycle(lock, run.size(WARMUP_CYCLES))
                 addresses[name], cycles[name] = address, partial(cycle, lock, CYCLES)
         run.compare("free lock", cycles, rounds=7)
-        seconds = run.size(CONTENTION_MS) / 1000
-        contests = {name: partial(contest, name, address, seconds) for name, address in addresses.items()}
+        contests = {name: partial(contest, name, address) for name, address in addresses.items()}
         run.compare(f"{CONTENDERS} contenders", contests, rounds=3)
         with run.progress("killed holder"):
-            for _ in range(run.round_count(3)):
+            for _ in range(run.round_count(1)):
                 kill_holders(run, addresses)
 
 
@@ -67,14 +66,14 @@ def cycle(lock: Lock, count: int) -> Sample:
     return {CYCLE: 1000 * (time.perf_counter() - started) / count}
 
 
-def contest(name: str, address: str, seconds: float) -> Sample:
+def contest(name: str, address: str) -> Sample:
     with ExitStack() as stack:
         children = [stack.enter_context(Child(contend, name, address)) for _ in range(CONTENDERS)]
         # The first acquisition of a client is slower, because it connects and may create a session.
         for child in children:
             child.send(0.0)
             child.receive()
-        deadline = time.monotonic() + seconds
+        deadline = time.monotonic() + CONTENTION_SECONDS
         for child in children:
             child.send(deadline)
             time.sleep(0.002)  # simultaneous requests have no defined order
