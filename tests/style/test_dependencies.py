@@ -59,3 +59,10 @@ def test_every_package_is_installed():
             parts = path.parent.relative_to(ROOT).parts
             found.add(".".join(parts if parts[0] == "coord" else ("coord", *parts)))
     assert found == listed
+
+
+def test_every_dependency_is_pinned_for_development():
+    lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
+    report([line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+( ; .+)?", line)])
+    pinned = {line.partition("==")[0] for line in lines}
+    report([f"{name} is not pinned; run `make constraints`" for name in sorted(declared() - pinned)])
