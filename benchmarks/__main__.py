@@ -41,7 +41,7 @@ def parse_arguments() -> argparse.Namespace:
 def redraw() -> None:
     saved = results.load()
     page.update(saved)
-    from benchmarks import plots  # measuring works without matplotlib
+    from benchmarks import plots  # imported lazily, so that measuring does not require matplotlib
 
     plots.draw(saved)
 

@@ -20,7 +20,7 @@ MAX_FAILURES = 2
 
 
 class Figure(NamedTuple):
-    """A quantity that is measured."""
+    """A measured quantity."""
 
     label: str
     unit: str
@@ -35,7 +35,7 @@ class Run:
     """The settings and the results of one suite.
 
     Attributes:
-        rounds: Replaces the number of rounds of every comparison.
+        rounds: Overrides the number of rounds of every comparison.
         quick: Whether to use small workloads, which only show that the suite works.
         samples: The value in each round, by figure and subject.
     """
@@ -47,7 +47,7 @@ class Run:
     failures: list[str] = field(default_factory=list)
 
     def size(self, full: int) -> int:
-        """Return the size of a workload, which is a tenth in a quick run."""
+        """Return the size of a workload, reduced to a tenth in a quick run."""
         return full // 10 if self.quick else full
 
     def round_count(self, default: int) -> int:

@@ -39,7 +39,7 @@ def etcd_rows(figures: dict[str, Series]) -> list[list[str]]:
 
 
 def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
-    """Return a row for each lock. The ratio refers to the first figure, and follows it."""
+    """Return a row for each lock. The ratio column follows the first figure and is based on it."""
     first, *others = figures.values()
     labels = [f"{label} ({series['unit']})" for label, series in figures.items()]
     return [["", labels[0], "ratio", *labels[1:]]] + [

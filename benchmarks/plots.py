@@ -1,4 +1,4 @@
-"""The plots in docs/assets. They are transparent, in colors that are readable on light and dark backgrounds."""
+"""The plots in docs/assets. They have a transparent background and are readable in light and dark themes."""
 
 # pyright: reportMissingImports=false
 

@@ -1,4 +1,4 @@
-"""The saved results: for each suite, the value of every round and the circumstances of its latest run."""
+"""The saved results: for each suite, the value of every round and the environment of its latest run."""
 
 from __future__ import annotations
 

@@ -13,14 +13,14 @@ import h2.connection
 import h2.events
 
 STREAM_ID = 1
-WINDOW = 1 << 30  # more than a benchmark receives, so it never needs an update
-HEADER_SIZE = 9  # of an HTTP/2 frame: length, type, flags and stream
-PLAIN_DATA = b"\0\0"  # the type DATA, without flags
-PREFIX_SIZE = 5  # of a gRPC message: compression flag and length
+WINDOW = 1 << 30  # more than a benchmark receives, so no window update is needed
+HEADER_SIZE = 9  # HTTP/2 frame header: length, type, flags and stream
+PLAIN_DATA = b"\0\0"  # frame type DATA, no flags
+PREFIX_SIZE = 5  # gRPC message header: compression flag and length
 
 
 class Stream:
-    """The only stream of an HTTP/2 connection. Its methods raise `ConnectionError` when either has ended."""
+    """The only stream of an HTTP/2 connection. Its methods raise `ConnectionError` once either is closed."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: str, path: str) -> None:
         self._reader, self._writer = reader, writer
@@ -54,7 +54,7 @@ class Stream:
         frames = self._frames
         frames += data
         while len(frames) >= (end := HEADER_SIZE + int.from_bytes(frames[:3])):
-            if frames[3:5] == PLAIN_DATA:  # h2 is too slow for etcd's responses, which have a frame each
+            if frames[3:5] == PLAIN_DATA:  # h2 is too slow for etcd, which sends one frame per response
                 self._incoming += frames[HEADER_SIZE:end]
             else:
                 self._handle(bytes(frames[:end]))

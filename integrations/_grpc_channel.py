@@ -2,7 +2,7 @@
 
 A gRPC channel in Python has a fixed list of addresses, so it is replaced when the instances change. Calls in progress
 keep the old channel, which closes when the last of them completes. For the same reason, a call with ``wait_for_ready``
-waits here: inside gRPC it would wait for instances that no longer exist.
+waits in this module: inside gRPC it would wait for instances that no longer exist.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ class _ServiceChannel:
     def __init__(self, view: Any, idempotent: Iterable[str], credentials: Any, options: Options) -> None:
         self._view, self._credentials = view, credentials
         self._options = list((_default_options(view.service, idempotent) | dict(options)).items())
-        self._resolved: object = None  # the instances and the DNS period that `_current` is for
+        self._resolved: object = None  # the instances and DNS period that `_current` was built for
         self._current: tuple[str, Any] = ("", None)
 
     def _newest(self) -> Any:
-        """The gRPC channel, or None if there never was an instance or the service is drained."""
+        """The gRPC channel, or None if no instance has been seen yet or the service is drained."""
         instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
         if resolved != self._resolved:
             target = _target(each for one in instances if one.available for each in _resolve(one.address, period))
@@ -179,7 +179,7 @@ class AsyncChannel(_ServiceChannel):
             await asyncio.sleep(POLL_SECONDS)
 
     def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
-        """Return a call immediately. An interceptor is gRPC's way to create one that starts later."""
+        """Return a call immediately. In gRPC, only an interceptor can create a call that starts later."""
         deadline = _deadline(options)
 
         async def intercept(_self: object, _continuation: object, _details: object, request: Any) -> Any:
@@ -230,7 +230,7 @@ def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:
 
 @lru_cache(maxsize=4096)
 def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
-    """The IP addresses and the port of an instance. `period` only expires the cache."""
+    """The IP addresses and the port of an instance. `period` is only used to expire the cache."""
     try:
         parts = urlsplit(f"//{address}")
         return [found[4][:2] for found in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)]

@@ -1,6 +1,6 @@
 """ASGI middleware that owns the locks of requests.
 
-A dependency cannot own them. Depending on FastAPI's version it exits before the body is streamed or after the
+A dependency cannot own the locks. Depending on the FastAPI version, it exits before the body is streamed or after the
 background tasks, and a cancelled request unwinds it while a ``def`` endpoint is still running in its thread.
 """
 
@@ -137,7 +137,7 @@ class LockMiddleware:
 
 @asynccontextmanager
 async def request_locks(app: object) -> AsyncIterator[None]:
-    """Install the middleware below all others of `app`. On exit, wait for requests whose code is still running."""
+    """Install the middleware as the innermost one of `app`. On exit, wait for handlers that are still running."""
     running: set[asyncio.Task[None]] = set()
     originals = [(router, router.middleware_stack) for router in _routers(app)]
     for router, original in originals:

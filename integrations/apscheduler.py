@@ -157,7 +157,7 @@ class _Gate:
         return {alias: store for alias, store in stores.items() if isinstance(store, MemoryJobStore)}
 
     def _record_due_jobs(self, get_due_jobs: Callable[[datetime], list[Job]], now: datetime) -> list[Job]:
-        """Return the due jobs of a store, after recording that all runs up to `now` are started.
+        """Return the due jobs of a store, after recording all runs up to `now` as started.
 
         APScheduler logs an exception and leaves the jobs due, so the next poll retries.
         """

@@ -65,7 +65,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             super().apply_entry(entry, producer)
 
     def _take_over(self, leader: coord.Leadership) -> bool:
-        """Continue where the last leader stopped. Returns False if leadership was lost."""
+        """Resume from the previous leader's state. Returns False if leadership was lost."""
         stored = retry_while_leading(leader, lambda: leader.txn().get(self._sent).commit().range(0))
         if stored is None:
             return False
@@ -74,7 +74,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         for name, entry in self.get_schedule().items():
             if name in times:
                 entry.last_run_at = datetime.fromisoformat(times[name]).astimezone(entry.default_now().tzinfo)
-        self._heap = None  # it is ordered by the old times
+        self._heap = None  # the heap is ordered by the old times
         # The first run of a new task is due one period from now, even if all beats restart in the meantime.
         return self._record(leader)
 

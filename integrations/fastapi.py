@@ -37,10 +37,10 @@ RESTART_SECONDS: Final = 5.0
 
 
 class Coord:
-    """coord in a FastAPI or Starlette application: ``app = FastAPI(lifespan=Coord("orders").lifespan)``.
+    """Integrates coord with FastAPI or Starlette: ``app = FastAPI(lifespan=Coord("orders").lifespan)``.
 
     Args:
-        service: Name of the service that the application is an instance of. None registers nothing.
+        service: Name of the service to register the application under. If None, nothing is registered.
         address: The address to advertise. Defaults to ``COORD_ADVERTISE``, ``POD_IP``, or the address that the server
             listens on. If it has no port, the server's port is added.
         metadata: Further information about the instance.
@@ -202,7 +202,7 @@ class Coord:
                 try:
                     return await call()
                 except Exception:
-                    logger.exception("%r failed, and is called again in %s s", name, RESTART_SECONDS)
+                    logger.exception("%r failed; restarting it in %s s", name, RESTART_SECONDS)
                     await asyncio.sleep(RESTART_SECONDS)
 
         self._jobs[name] = lambda: aio.election(f"leader-only/{name}").leader_only(work).start()
@@ -216,7 +216,7 @@ class Coord:
 
     def _name(self, function: Callable[..., object], name: str | None) -> str:
         if name is None and self._service is None:
-            raise UsageError(f"{function!r} needs a name of its own in the cluster: name the service, Coord('orders')")
+            raise UsageError(f"{function!r} needs a cluster-wide name: name the service, as in Coord('orders')")
         if name is None and not hasattr(function, "__name__"):
             raise UsageError(f"{function!r} has no __name__ to name the job after; wrap it in a function")
         name = name or f"{self._service}.{function.__name__}"
@@ -228,6 +228,6 @@ class Coord:
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(function)  # `coord.every` inspects the signature for the guard parameter
     async def call(**guard: object) -> object:
-        return await async_in_thread(function, **guard)  # outlasts cancellation, so that runs never overlap
+        return await async_in_thread(function, **guard)  # shielded from cancellation, so that runs never overlap
 
     return call

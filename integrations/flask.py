@@ -17,9 +17,9 @@ _SETTINGS = frozenset(("url", "namespace", "timeout", "user", "password", "tls")
 
 
 class Coord:
-    """coord in a Flask application: ``Coord(app)``, or in an application factory ``coord_extension.init_app(app)``.
+    """Integrates coord with Flask: ``Coord(app)``, or in an application factory ``coord_extension.init_app(app)``.
 
-    The configuration of the application has the arguments of `coord.configure`: ``COORD_URL`` (or ``COORD_ENDPOINTS``),
+    The application's config provides the arguments of `coord.configure`: ``COORD_URL`` (or ``COORD_ENDPOINTS``),
     ``COORD_NAMESPACE``, ``COORD_TIMEOUT``, ``COORD_USER``, ``COORD_PASSWORD`` and ``COORD_TLS``. Missing ones are read
     from the environment.
     """

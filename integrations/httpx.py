@@ -2,8 +2,8 @@
 
 ``httpx.Client(mounts={"all://*.coord.internal": transport()})``
 
-The two libraries have the same names but reject each other's objects, and a program may have both installed. So a
-transport uses the library that each request comes from.
+The two libraries export the same names but reject each other's objects, and a program may have both installed. A
+transport therefore uses the library that each request comes from.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ except ImportError as error:
         "coord.integrations.opentelemetry needs opentelemetry-api: pip install opentelemetry-api"
     ) from error
 
-_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0)  # those that OpenTelemetry recommends for databases
+_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0)  # OpenTelemetry's recommendation for databases
 
 _remove: Callable[[], None] | None = None
 
@@ -67,7 +67,7 @@ class _Recorder:
             "Time until a lock, a permit or leadership was acquired.",
             explicit_bucket_boundaries_advisory=_BUCKETS,
         )
-        self.lost = meter.create_counter("coord.lock.lost", "{lock}", "What was lost before it was released.")
+        self.lost = meter.create_counter("coord.lock.lost", "{lock}", "Locks lost before they were released.")
 
     def __call__(self, event: AnyEvent) -> None:
         match event:

@@ -53,7 +53,7 @@ class _Metrics:
         self.retries = counter("coord_client_retries_total", "Failed attempts that were retried", ["method"])
         self.held = gauge("coord_locks_held", "Locks, leaderships and jobs held by this process", ["kind"])
         self.waited = histogram("coord_lock_wait_seconds", "Time until a lock was acquired", ["kind"])
-        self.lost = counter("coord_locks_lost_total", "What was lost before it was released", ["kind", "cause"])
+        self.lost = counter("coord_locks_lost_total", "Locks lost before they were released", ["kind", "cause"])
         self.leads = gauge("coord_is_leader", "1 if this process leads the election", ["election"])
         self.term = gauge("coord_election_term", "Term of the observed leader, 0 if there is none", ["election"])
         self.jobs = histogram(

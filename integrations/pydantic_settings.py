@@ -26,7 +26,7 @@ def live(
     files and so on.
 
     Args:
-        settings: The class.
+        settings: The settings class.
         prefix: Prefix of the keys. ``/app/debug`` is the field `debug`, ``/app/db/host`` the field `host` of `db`.
         arguments: Values that take precedence over all sources, as in ``Settings(debug=True)``.
         options: Further arguments of `coord.config`, such as cache, on_change and timeout.
@@ -40,13 +40,13 @@ def live(
         UsageError: If an argument is invalid.
     """
     model: Any = _with_stored_values(settings, arguments, first=False)
-    # Writes are also validated with the stored values on top, because other processes may not override them.
+    # Writes are also validated with the stored values taking precedence, because other processes may not override them.
     model.__coord_stored_first__ = _with_stored_values(settings, arguments, first=True)
     return coord.config(prefix, model, **options).__enter__()
 
 
 def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, first: bool) -> type[BaseSettings]:
-    """A subclass that has its init arguments, which carry the stored values, as its first or last source."""
+    """A subclass whose first or last source is its init arguments, which carry the stored values."""
 
     class Live(settings):  # type: ignore[misc]  # checkers refuse a variable as a base class
         model_config = SettingsConfigDict(extra="ignore")
@@ -59,5 +59,5 @@ def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, f
             sources = super().settings_customise_sources(settings_cls, given, **others)
             return (init_settings, *sources) if first else (*sources, init_settings)
 
-    Live.__name__ = Live.__qualname__ = settings.__name__  # for messages
+    Live.__name__ = Live.__qualname__ = settings.__name__  # for error messages
     return Live

@@ -44,5 +44,5 @@ def fence(session: Session | scoped_session[Session] | Connection, held: coord.G
         LockLost: If a later owner has called `fence`. For a leader's guard, `LeadershipLost` is raised instead.
     """
     if session.execute(_RAISE_TOKEN, {"name": held.name, "token": held.fence}).first() is None:
-        message = f"the database refused a write under {held.name!r}: a later owner has written already"
+        message = f"the database refused a write under {held.name!r}: a later owner has already written"
         raise held.loss_type(message, name=held.name, lease=held.lease, fence=held.fence)

@@ -1,4 +1,4 @@
-"""The story of coord in half a minute, with real processes: `make demo` or `python tools/demo.py`.
+"""A 30-second demo of coord with real processes: `make demo` or `python tools/demo.py`.
 
 Each actor is a separate process that runs a few lines of typical user code. This script starts the actors, kills some
 of them and narrates the result. It fails if a guarantee is violated.
@@ -129,7 +129,7 @@ class Stage:
 
 
 def play(stage: Stage) -> None:
-    """The story.
+    """Run the demo's scenarios.
 
     Raises:
         SystemExit: If a guarantee was violated.

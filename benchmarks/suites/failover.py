@@ -1,4 +1,4 @@
-"""The time until writes continue after the leader of three members is killed, next to etcd."""
+"""The time until writes resume after the leader of a three-member cluster is killed, compared with etcd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""coord's lock next to Redis, PostgreSQL, ZooKeeper and filelock.
+"""coord's lock compared with Redis, PostgreSQL, ZooKeeper and filelock.
 
 Processes compare their readings of `time.monotonic`, which is the same clock for all of them.
 """
@@ -33,7 +33,7 @@ PAUSE_SECONDS = 0.005  # without it, an unfair lock would stay with one process,
 
 
 class Turn(NamedTuple):
-    """The times of one acquisition."""
+    """The timestamps of one acquisition."""
 
     acquired: float
     requested: float
@@ -81,7 +81,7 @@ def contest(name: str, address: str) -> Sample:
 
 
 def contend(pipe: Connection, name: str, address: str) -> None:
-    """For each deadline received, acquire the lock at least once and until the deadline, and send the turns."""
+    """For each deadline received, acquire the lock repeatedly until then (at least once) and send the timestamps."""
     with RIVALS[name].connect(address) as lock:
         while True:
             deadline = pipe.recv()
@@ -102,7 +102,7 @@ def summarize(turns: Sequence[Turn]) -> Sample:
     gaps = [later.acquired - earlier.released for earlier, later in itertools.pairwise(turns)]
     if min(gaps) < 0:
         raise RuntimeError("two processes held the lock at the same time")
-    # A turn is in order if no process that acquires the lock later has requested it earlier.
+    # An acquisition is in order if no process that acquires the lock later requested it earlier.
     requests = [turn.requested for turn in reversed(turns)]
     in_order = sum(own == first for own, first in zip(requests, itertools.accumulate(requests, min), strict=True))
     return {
@@ -113,7 +113,7 @@ def summarize(turns: Sequence[Turn]) -> Sample:
 
 
 def kill_holders(run: Run, addresses: dict[str, str]) -> None:
-    """Kill a holder of each lock. The locks overlap in time, because most of them only wait for their TTL."""
+    """Kill a holder of each lock. The measurements overlap, because most locks just wait for their TTL."""
     with ExitStack() as stack:
         waiting = []
         for name, address in addresses.items():

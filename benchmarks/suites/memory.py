@@ -1,4 +1,4 @@
-"""The memory use and restart time of one member with a million keys, next to etcd."""
+"""The memory use and restart time of one member with a million keys, compared with etcd."""
 
 from __future__ import annotations
 

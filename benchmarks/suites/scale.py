@@ -1,4 +1,4 @@
-"""10,000 watchers, and 100,000 leases through a change of leader, on three members next to etcd."""
+"""10,000 watchers, and 100,000 leases across a leader change, on three members, compared with etcd."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def keep_leases(members: Sequence[ServerProcess], renewers: Sequence[Renew
 
 
 async def grant(leader: ServerProcess, renewers: Sequence[Renewer], count: int) -> int:
-    """Grant the leases, and return their number, which is lower if renewals leave the cluster too little time."""
+    """Grant the leases and return how many were granted, which is fewer if renewals saturate the cluster."""
     owners = itertools.islice(itertools.cycle(renewers), count)
     granted = 0
 

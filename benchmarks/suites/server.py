@@ -1,4 +1,4 @@
-"""Throughput and latency next to etcd, measured with etcd's own benchmark tool."""
+"""Throughput and latency compared with etcd, measured with etcd's own benchmark tool."""
 
 from __future__ import annotations
 

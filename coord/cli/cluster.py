@@ -1,4 +1,4 @@
-"""coord cluster, coord member and coord move-leader: local test clusters, and the members of any cluster."""
+"""coord cluster, coord member and coord move-leader: run local test clusters and manage cluster members."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 NO_LEADER: Final = (
     "The cluster has no leader: no majority of its voting members is running. Start the missing members.\n"
-    "If they are lost for good, restart a remaining one with --force-new-cluster. It keeps its data and forms a new\n"
+    "If they are permanently lost, restart a survivor with --force-new-cluster. It keeps its data and forms a new\n"
     "cluster with a single member."
 )
 _RETRY_SECONDS = 1.0
@@ -85,7 +85,7 @@ def add(
         typer.Option("--voter", help="Add it as a voter immediately. A wrong URL can make the cluster lose quorum."),
     ] = False,
 ) -> None:
-    """Add a member, and wait until it is a voting member.
+    """Add a member and wait until it is a voting member.
 
     It is added as a learner and promoted once it has started and caught up. A learner does not count toward the quorum,
     so a wrong URL is harmless.
@@ -103,7 +103,7 @@ def add(
         elif not voter:
             output.line(f"waiting until it has caught up; if the URL is wrong, run: coord member remove {added.id:x}")
             _promote(client, added.id)
-            output.line(f"{added.id:x} has caught up and is a voter now")
+            output.line(f"{added.id:x} has caught up and is now a voter")
 
 
 def _promote(client: Client, member_id: int) -> None:

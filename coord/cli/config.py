@@ -94,7 +94,7 @@ def apply(
     keep: Keep = DEFAULT_KEEP,
     author: Author = None,
 ) -> None:
-    """Store the fields of a file in a single step. Fails if the configuration is changed concurrently."""
+    """Store the fields of a file atomically. Fails if the configuration is changed concurrently."""
     document = load_file(file)
     if prune and not document:
         raise typer.BadParameter(f"{file} is empty, so --prune would delete every field")
@@ -163,7 +163,7 @@ def diff(
 def rollback(
     context: typer.Context, prefix: Prefix, revision: Revision, keep: Keep = DEFAULT_KEEP, author: Author = None
 ) -> None:
-    """Restore the configuration of an earlier revision. This is a new change in the history."""
+    """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
     with _config(context, prefix, keep, author) as config:
         _report(context, config.rollback(revision, timeout=options_of(context).timeout))
 

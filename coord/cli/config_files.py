@@ -1,6 +1,7 @@
-"""Converts between the stored texts of a configuration and YAML, JSON or TOML documents.
+"""Converts between the stored values of a configuration and YAML, JSON or TOML documents.
 
-Strings are stored verbatim and other values as JSON. Applying an exported document reproduces every text exactly.
+Strings are stored verbatim and other values as JSON. Applying an exported document reproduces every stored value
+exactly.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ FileFormat = Literal["yaml", "json", "toml"]
 
 
 def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
-    """Return the document for the stored texts.
+    """Return the document for the stored values.
 
     Raises:
-        ConfigInvalid: If a text is not UTF-8.
+        ConfigInvalid: If a value is not UTF-8.
     """
     tree: dict[str, Any] = {}
     for path, text in sorted(texts.items()):
         if re.search("[\ud800-\udfff]", text):
             raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
-        # A path below a field with a value of its own cannot be nested.
+        # A path cannot be nested under a field that has its own value.
         *parents, name = [path] if any(parent in texts for parent in parent_paths(path)) else path.split("/")
         node = tree
         for parent in parents:
@@ -44,7 +45,7 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
 
 
 def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
-    """Return the texts to store for a document. A mapping that is stored as one JSON object remains one.
+    """Return the values to store for a document. A mapping that is stored as a single JSON object is not split.
 
     Raises:
         ConfigInvalid: If a name or a value cannot be stored.
@@ -75,7 +76,7 @@ def _text(value: object) -> str:
 
 
 def _typed(text: str) -> object:
-    """Return a number, boolean or flat list if it is stored as exactly this text, and otherwise the text."""
+    """Return a number, boolean or flat list if it serializes to exactly this text; otherwise return the text."""
     value = json_or_text(text)
     simple = all(isinstance(each, (str, int, float)) for each in (value if isinstance(value, list) else [value]))
     return (

@@ -1,4 +1,4 @@
-"""coord discovery: create the token with which the members of a new cluster find each other."""
+"""coord discovery: create the token that the members of a new cluster use to find each other."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def new(
     size: Annotated[int, typer.Option(min=1, help="Number of members of the new cluster.")] = 3,
     v3: Annotated[bool, typer.Option("--v3", help="Print a token for --discovery-token instead.")] = False,
 ) -> None:
-    """Create a token, and print its URL for --discovery.
+    """Create a token and print its URL for --discovery.
 
     The token is stored on the server at --endpoints, by default http://localhost:2379. The new members must be able to
     reach it.

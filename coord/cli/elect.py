@@ -33,7 +33,7 @@ def elect(
     ttl: Annotated[float, typer.Option(help="Seconds until a dead leader is replaced.")] = 10.0,
     timeout: Annotated[float | None, typer.Option(help="Seconds to wait for leadership; no limit by default.")] = None,
 ) -> None:
-    """Campaign in an election, and lead until interrupted.
+    """Campaign in an election and lead until interrupted.
 
     Prints the key and the value of the leader, like etcdctl elect. Exit code 75: not elected in time. Exit code 76:
     leadership was lost.

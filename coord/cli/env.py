@@ -79,7 +79,7 @@ def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
         try:
             if changed or _variables(prefix, cache) == variables:
                 return None
-        except CoordError:  # read permission may have been revoked, which is no reason to stop the command
+        except CoordError:  # read permission may have been revoked; keep the command running anyway
             return None
         changed = True
         return signal.SIGTERM

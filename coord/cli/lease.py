@@ -31,7 +31,7 @@ def list_leases(context: typer.Context) -> None:
 
 @app.command()
 def revoke(context: typer.Context, lease: Annotated[str, typer.Argument(help="ID of the lease, in hex.")]) -> None:
-    """Revoke a lease. This breaks its locks; their holder keeps running until it notices."""
+    """Revoke a lease. This breaks its locks; their holder keeps running until it detects the loss."""
     try:
         number = int(lease, 16)
     except ValueError:

@@ -65,7 +65,7 @@ def lock(
 
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
     with options.connect() as client:
-        # The command outlives this process for a moment, so only its supervisor knows when the lock may be released.
+        # The command briefly outlives this process, so only its supervisor knows when the lock may be released.
         client._backend.keeper.bound = not command
         wanted = client.lock(name, ttl=ttl, timeout=timeout)
         client.get(name)  # fails if there is no server, instead of waiting for the lock forever
@@ -108,7 +108,7 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
         if left > ttl * _TERMINATE_SHARE:
             return None
         if not ending:
-            output.problem(f"coord lock: cannot renew the lock, which expires in {left:.1f} s: ending the command")
+            output.problem(f"coord lock: cannot renew the lock, which expires in {left:.1f} s: stopping the command")
             ending = True
             return signal.SIGTERM
         return KILL if left <= ttl * _KILL_SHARE else None
@@ -119,4 +119,4 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
     code = processes.run(command, environment=names, signal_to_send=signal_to_send)
     if not ending:
         return code
-    raise guard._loss() if guard.cause else LockLost("the command was ended before the lock was lost")
+    raise guard._loss() if guard.cause else LockLost("the command was stopped before the lock was lost")

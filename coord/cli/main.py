@@ -95,7 +95,7 @@ def options(
     write_out: Annotated[Format, typer.Option("-w", "--write-out", help="Output format.")] = Format.SIMPLE,
     namespace: Annotated[str, typer.Option(envvar="COORD_NAMESPACE", help="Prefix for all keys.")] = "",
     command_timeout: Annotated[
-        str, typer.Option(envvar="ETCDCTL_COMMAND_TIMEOUT", help="Timeout of a request: seconds, or such as 500ms.")
+        str, typer.Option(envvar="ETCDCTL_COMMAND_TIMEOUT", help="Request timeout, in seconds or like 500ms.")
     ] = "5s",
     user: Annotated[str | None, typer.Option(envvar="ETCDCTL_USER", help="User, as NAME or NAME:PASSWORD.")] = None,
     password: Annotated[str | None, typer.Option(envvar="ETCDCTL_PASSWORD", help="Password of the user.")] = None,
@@ -195,12 +195,12 @@ def _show_warning(
     if not issubclass(category, LocalServerNotice):
         problem(f"coord: {message}")
     elif sys.stderr.isatty():
-        # Shorter than the library's warning, because it appears with every command.
+        # Shorter than the library's warning, because it is printed for every command.
         problem(f"coord: using the local server in {default_directory()}; use --endpoints for another one")
 
 
 def reorder(words: Sequence[str]) -> list[str]:
-    """Move options to the place where typer expects them, so that they can be anywhere, as in etcdctl.
+    """Move options to where typer expects them, so that they can appear anywhere, as in etcdctl.
 
     Global options are moved to the front, and the options of ``coord lock`` before the lock name. The command that
     ``coord lock`` runs is left unchanged, because it has its own options. It begins after ``--``, or with the first

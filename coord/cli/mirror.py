@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 REPORT_SECONDS, RETRY_SECONDS = 30.0, 1.0
 
 MOST_BYTES = 1_500_000
-"""Per transaction. etcd's default limit is 1.5 MiB."""
+"""Size limit per transaction. etcd's default limit is 1.5 MiB."""
 
 
 def add(app: typer.Typer) -> None:
@@ -43,7 +43,7 @@ def mirror(
     dest_prefix: Annotated[str, typer.Option(help="Prefix at the destination; the same by default.")] = "",
     no_dest_prefix: Annotated[bool, typer.Option("--no-dest-prefix", help="Remove the prefix.")] = False,
     rev: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="First revision to copy; 0 for all keys.")] = 0,
-    max_txn_ops: Annotated[int, typer.Option(min=2, help="Operations that the destination accepts at once.")] = 128,
+    max_txn_ops: Annotated[int, typer.Option(min=2, help="Maximum operations per destination transaction.")] = 128,
     dest_user: Annotated[str | None, typer.Option(help="User at the destination, as NAME or NAME:PASSWORD.")] = None,
     dest_password: Annotated[str | None, typer.Option(help="Password of that user.")] = None,
     dest_cacert: Annotated[str | None, typer.Option(help="CA certificates of the destination (PEM file).")] = None,
@@ -56,7 +56,7 @@ def mirror(
     source.
     """
     if dest_prefix and no_dest_prefix:
-        raise typer.BadParameter("--dest-prefix and --no-dest-prefix exclude each other")
+        raise typer.BadParameter("--dest-prefix and --no-dest-prefix are mutually exclusive")
     options = options_of(context)
     credentials = Credentials(dest_user, dest_password, dest_cacert, dest_cert, dest_key)
     other = replace(options, endpoints=destination, namespace="", credentials=credentials)
@@ -71,7 +71,7 @@ def mirror(
             except (*TRANSIENT, TxnConflict, SpaceExceeded, HistoryLost) as error:
                 if isinstance(error, HistoryLost) and copy._backend.history_lost_at < started:
                     raise  # The source has lost data, and the destination may have the only copy.
-                output.problem(f"coord mirror: trying again: {output.error_message(error)}")
+                output.problem(f"coord mirror: retrying: {output.error_message(error)}")
                 Mailbox().wait(RETRY_SECONDS)
 
 
@@ -104,7 +104,7 @@ class Mirror:
                 output.problem(f"coord mirror: copying {found.count} keys of revision {found.header.revision}")
                 self._write(self._differences(found.header.revision), found.header.revision)
             after = self._revision + 1
-            output.problem(f"coord mirror: following the changes from revision {after} on")
+            output.problem(f"coord mirror: following changes from revision {after}")
             # Progress is stored, too. Otherwise the revision would be compacted while only other keys change.
             with self._source.watch(
                 self._prefix, prefix=True, from_revision=after, on_compacted="raise", progress=True
@@ -117,7 +117,7 @@ class Mirror:
             self._write((), 0)
 
     def _load(self, cluster_id: int, newest: int) -> None:
-        """Read the revision that was copied."""
+        """Read the last revision that was copied."""
         self._state_key = b"coord/mirrors/%x/%s:%s" % (cluster_id, self._prefix, self._target)
         state = self._copy.get(self._state_key)
         self._revision = int(state.value) if state else max(0, self._first - 1)
@@ -126,7 +126,7 @@ class Mirror:
             raise HistoryLost(f"the source has lost data: it is at revision {newest}, and {self._revision} was copied")
         if not (state or self._revision) and self._copy.range(self._target, prefix=True, count_only=True).count:
             where = f"keys below {as_text(self._target)!r}" if self._target else "keys"
-            raise UsageError(f"the destination has {where} already; delete them, or use another --dest-prefix")
+            raise UsageError(f"the destination already has {where}; delete them or use another --dest-prefix")
 
     def _differences(self, revision: int) -> Iterator[tuple[bytes, bytes | None]]:
         """Compute the changes that make the destination match this revision exactly."""

@@ -1,4 +1,4 @@
-"""coord list and coord doctor: show what exists, and what is wrong."""
+"""coord list and coord doctor: list objects and diagnose problems."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def list_objects(context: typer.Context) -> None:
 
 
 def doctor(context: typer.Context) -> None:
-    """Find problems and suggest what to do.
+    """Find problems and suggest fixes.
 
     The exit code is 1 if there are errors, 3 if there are only warnings, and otherwise 0.
     """

@@ -19,13 +19,13 @@ MAX_CELL = 120
 
 
 def line(text: str) -> None:
-    """Print a line on standard output and flush it, since the reader of a pipe may wait for it."""
+    """Print a line to standard output and flush it, since the reader of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
 def problem(text: str) -> None:
-    """Print a line on standard error."""
+    """Print a line to standard error."""
     sys.stderr.write(text + "\n")
     sys.stderr.flush()
 
@@ -35,14 +35,14 @@ def error_message(error: BaseException) -> str:
     text = str(error)
     cause = error.__cause__
     while isinstance(cause, CoordError):
-        if str(cause) not in text and not isinstance(cause, CallTimeout):  # it explains nothing
+        if str(cause) not in text and not isinstance(cause, CallTimeout):  # it adds no information
             text += f": {cause}"
         cause = cause.__cause__
     return text
 
 
 def raw(data: bytes) -> None:
-    """Print bytes unchanged, and a newline."""
+    """Print bytes unchanged, followed by a newline."""
     sys.stdout.flush()
     sys.stdout.buffer.write(data + b"\n")
     sys.stdout.buffer.flush()
@@ -65,7 +65,7 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
 
 
 def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:
-    """Print rows as JSON under `name`, or as a table in which floats are Unix times and long texts are truncated."""
+    """Print rows as JSON under `name`, or as a table in which floats are Unix times and long strings are truncated."""
     if as_document:
         as_json({name: rows})
     else:
@@ -131,7 +131,7 @@ def event(change: WatchEvent) -> dict[str, Any]:
 
 
 def watch_batch(batch: WatchBatch) -> dict[str, Any]:
-    """Return a batch in the JSON format of etcdctl. `Resync`, the state after a compaction, is an addition."""
+    """Return a batch in the JSON format of etcdctl. `Resync`, the state after a compaction, is a coord extension."""
     document: dict[str, Any] = {
         "Header": {"revision": batch.revision},
         "Events": [event(each) for each in batch.events],

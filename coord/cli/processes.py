@@ -64,7 +64,7 @@ def handle_signals(
 
 @contextmanager
 def exit_on_signals() -> Iterator[None]:
-    """Make SIGTERM and SIGHUP leave the ``with`` block like Ctrl-C, so that locks are released."""
+    """Make SIGTERM and SIGHUP exit the ``with`` block like Ctrl-C, so that locks are released."""
 
     def leave(number: int, _frame: FrameType | None) -> None:
         raise SystemExit(128 + number)

@@ -134,7 +134,7 @@ class Store:
             self._instances[service] = [each for each in last if (service, each.address) not in drained]
         missing = {service for service, last in self._instances.items() if last} - found.keys()
         for service in sorted(missing - self._missing):
-            output.problem(f"coord render: no instance of {service!r} takes requests; the files keep the last ones")
+            output.problem(f"coord render: no instance of {service!r} is available; keeping the last known ones")
         self._instances, self._missing = {**self._instances, **found}, missing
 
     def instances(self, service: str) -> list[Instance]:
@@ -210,7 +210,7 @@ class Files:
         self._reload_due = False
 
     def update(self) -> None:
-        """Replace the files whose content has changed, and run the reload command.
+        """Replace the files whose content has changed and run the reload command.
 
         Raises:
             RuntimeError: If a template cannot be rendered, or the check or the reload command failed.
@@ -246,14 +246,14 @@ class Files:
         done = subprocess.run(command, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
         if done.returncode:
             said = done.stdout.decode(errors="replace").strip()
-            raise RuntimeError(f"{path} stays as it is: the check failed with exit code {done.returncode}\n{said}")
+            raise RuntimeError(f"{path} was not updated: the check failed with exit code {done.returncode}\n{said}")
 
 
 def _render(path: Path, template: Template) -> bytes:
     try:
         return template.render().encode("utf-8", "surrogateescape")
     except Exception as error:  # template expressions can raise any exception
-        raise RuntimeError(f"{path} stays as it is: its template failed: {output.error_message(error)}") from error
+        raise RuntimeError(f"{path} was not updated: its template failed: {output.error_message(error)}") from error
 
 
 def _write(fresh: Path, text: bytes, target: Path) -> None:

@@ -48,8 +48,8 @@ def register(
 ) -> None:
     """Register an instance of a service.
 
-    It stays registered until coord is interrupted or the given command exits, whose exit code is then returned. On
-    SIGTERM, the instance is deregistered before the command receives the signal.
+    It stays registered until coord is interrupted or the given command exits, in which case the command's exit code is
+    returned. On SIGTERM, the instance is deregistered before the command receives the signal.
     """
     metadata = dict(_pair(word) for word in meta or [])
     options = options_of(context)

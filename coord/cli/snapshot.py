@@ -13,7 +13,7 @@ from coord.server.config.server_config import DEFAULT_NAME, DEFAULT_PEER_URL, Se
 
 app = typer.Typer(help="Save and restore the data of a cluster.", no_args_is_help=True)
 
-_BUMP_MAX = 1 << 62  # revisions have 63 bits, and must be able to grow afterwards
+_BUMP_MAX = 1 << 62  # revisions have 63 bits and need room to grow afterwards
 
 File = Annotated[Path, typer.Argument(help="File of the snapshot.", show_default=False)]
 SkipHashCheck = Annotated[

@@ -48,9 +48,7 @@ def migrate(
     if options.json:
         output.as_json(results)
     else:
-        output.line(
-            "{copied} copied, {existed} left alone because they exist in v3, {expired} expired".format(**results)
-        )
+        output.line("{copied} copied, {existed} skipped because they exist in v3, {expired} expired".format(**results))
 
 
 def _read_nodes(client: Client) -> dict[str, V2Node]:

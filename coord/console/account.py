@@ -31,7 +31,7 @@ class Account:
         blocking_client: For reads that run in a thread, because parsing thousands of records would delay every page.
         user: The name of the user; None if the cluster has no users.
         status: The latest status of the endpoint in use.
-        ticks: Grows with every sample and every change made through the console.
+        ticks: Incremented on every sample and every change made through the console.
         rates: Recent numbers of events per second.
         depths: Recent numbers of unfinished jobs, by queue.
     """
@@ -49,7 +49,7 @@ class Account:
 
     @property
     def problem(self) -> str | None:
-        """Why pages may be out of date."""
+        """The reason why pages may be out of date."""
         if any(task.done() for task in self._tasks):
             return "Live updates have stopped. Restart the console."
         error = self._error or self.feed.error
@@ -100,7 +100,7 @@ class Account:
         for name in self.depths.keys() - set(names):
             del self.depths[name]
         for name in names:
-            with suppress(UsageError):  # not a valid name of a queue
+            with suppress(UsageError):  # not a valid queue name
                 self.depths[name].append((await self.client.queue(name).depth()).total)
 
     async def close(self) -> None:
@@ -150,7 +150,7 @@ class Accounts:
             raise AuthenticationFailed("invalid user or password")
         async with aio.Client(user=user, password=password, **self._options) as client:
             await client.auth.user_roles(user)
-        # With the password in the key, sessions from before a password change do not get the new client.
+        # The password is part of the key, so sessions from before a password change do not get the new client.
         key = (user, hashlib.blake2b(password.encode(), key=self._salt).digest())
         if key not in self._open:
             self._open[key] = Account(user, password=password, **self._options)

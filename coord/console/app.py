@@ -172,7 +172,7 @@ class Console:
         )
 
     async def _admit(self, request: Request, target: str) -> Response:
-        """Exchange the token for a cookie, and remove it from the address bar."""
+        """Exchange the token for a cookie and remove it from the address bar."""
         session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
         if session is None or session.expired:
             session = BrowserSession()
@@ -255,7 +255,7 @@ def _cookie_name(request: Request) -> str:
 
 
 def _redirect(request: Request, session: BrowserSession, target: str) -> Response:
-    """Redirect to a page, and set the session cookie."""
+    """Redirect to a page and set the session cookie."""
     response = RedirectResponse(f"{_base(request)}/{target}".removesuffix("?"), 303)
     secure = request.scope["scheme"] == "https"
     response.set_cookie(_cookie_name(request), session.id, path=_base(request) + "/", httponly=True, secure=secure)

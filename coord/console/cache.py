@@ -14,7 +14,7 @@ PATIENCE: Final = 0.25
 """Seconds that a page waits for a read before it uses the previous result."""
 
 _MAX_AGE: Final = 10.0
-_IDLE_FACTOR: Final = 4  # a read that took one second is not repeated for four
+_IDLE_FACTOR: Final = 4  # a read that took one second is not repeated for four seconds
 _MAX_ENTRIES: Final = 256
 
 
@@ -29,7 +29,7 @@ class _Entry:
 
 
 class ReadCache:
-    """Runs each read at most once at a time, and serves the previous result while a slow one is in progress."""
+    """Deduplicates concurrent reads, and serves the previous result while a slow one is in progress."""
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, _Entry] = {}
@@ -41,7 +41,7 @@ class ReadCache:
         The read is repeated when `version` changes or the result is ten seconds old.
 
         Raises:
-            Exception: Whatever the latest read raised.
+            Exception: Any exception that the latest read raised.
         """
         entry = self._entries[name] = self._entries.pop(name, _Entry())  # the most recently used comes last
         if len(self._entries) > _MAX_ENTRIES:

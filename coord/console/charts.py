@@ -49,7 +49,7 @@ class Edge:
 
 @dataclass(frozen=True, slots=True)
 class WaitDiagram:
-    """Who waits for whom, with waiters to the left of the holders that block them."""
+    """The wait graph, with waiters to the left of the holders that block them."""
 
     nodes: list[Node]
     edges: list[Edge]

@@ -31,7 +31,7 @@ class Command:
     options: Sequence[str] = ()
 
     def format(self, global_options: Sequence[str]) -> str:
-        """Return the command line, or an empty string if a word cannot be shown exactly as it is."""
+        """Return the command line, or an empty string if an argument cannot be displayed verbatim."""
         own = [*self.options, *self.arguments]
         separator = ["--"] if any(word.startswith("-") for word in self.arguments) else []
         words = ["coord", *global_options, *self.verb.split(), *self.options, *separator, *self.arguments]

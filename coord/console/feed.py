@@ -24,7 +24,7 @@ _MAX_KEY: Final = 2000
 _PERMISSION_INTERVAL: Final = 2.0
 
 KeyRange = tuple[bytes, bytes]
-"""A first key and a range end, as in etcd: an empty end means one key, and a zero byte means no end."""
+"""A start key and a range end, as in etcd: an empty end means a single key, and a zero byte means no upper bound."""
 
 _EVERYTHING: Final = (b"\0", b"\0")
 
@@ -56,9 +56,9 @@ class Feed:
     Attributes:
         revision: The latest revision that was seen.
         total: The number of events so far.
-        ranges: What is watched.
+        ranges: The watched key ranges.
         gap: The revision before which events were lost to compaction, or 0.
-        error: Why nothing is being watched.
+        error: The reason why the watch is not running.
     """
 
     def __init__(self, client: aio.Client, user: str | None) -> None:
@@ -83,7 +83,7 @@ class Feed:
         return sum(self._versions[recipe] for recipe in recipes) + self._start
 
     async def run(self) -> None:
-        """Watch until cancelled. The client resumes after an outage; compaction or new permissions start over."""
+        """Watch until cancelled. Resumes after an outage; restarts after a compaction or a permission change."""
         backfill = _BACKFILL
         while True:
             try:

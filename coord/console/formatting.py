@@ -30,7 +30,7 @@ def decode_params(query: str | bytes) -> dict[str, str]:
 
 
 def to_bytes(value: object) -> bytes:
-    """Return the bytes that a parameter stands for."""
+    """Return the bytes that a parameter encodes."""
     if isinstance(value, bytes):
         return value
     try:
@@ -40,7 +40,7 @@ def to_bytes(value: object) -> bytes:
 
 
 def duration(seconds: float) -> str:
-    """Format a duration in the largest unit that it fills at least twice."""
+    """Format a duration in the largest unit that gives a value of at least 2."""
     return next((f"{seconds / size:.0f} {unit}" for size, unit in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")
 
 
@@ -53,7 +53,7 @@ def schedule(text: str) -> str:
 
 
 def labelled(row: Markup, columns: Sequence[str]) -> Markup:
-    """Add the name of its column to each cell of a row. Narrow windows show it instead of the table's head."""
+    """Label each cell of a row with its column name, which narrow windows show instead of the table header."""
     labels = (escape(column.partition(":")[0]) for column in columns if column != "actions")
     return Markup(re.sub("<td", lambda _: f'<td data-label="{next(labels, "")}"', row))
 
@@ -82,7 +82,7 @@ def plural(count: int, noun: str) -> str:
 
 
 def process(owner: OwnerInfo) -> str:
-    """Describe the process of an owner, or the value that it stored instead."""
+    """Describe an owner's process, or the custom value that the owner stored instead."""
     return f"{clip(owner.host, 60)} · pid {clip(owner.pid, 12)}" if owner.host else preview("", owner.raw, 60)
 
 

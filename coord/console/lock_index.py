@@ -1,4 +1,4 @@
-"""Keeps the lock graph up to date from a watch. Reading it from the server lists every key of the store."""
+"""Keeps the lock graph up to date from a watch, because reading it from the server lists every key in the store."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class LockIndex:
     def __init__(self, client: aio.Client) -> None:
         self._client = client
         self._items: dict[bytes, KeyValue] = {}
-        self._deleted: set[bytes] = set()  # during the scan, whose result may still contain them
+        self._deleted: set[bytes] = set()  # deleted during the scan, whose result may still contain them
         self._graph: LockGraph | None = None
         self._cycles: list[tuple[LockWait, ...]] = []
         self._revision = 0

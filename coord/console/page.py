@@ -1,4 +1,4 @@
-"""What views and actions receive and return."""
+"""The argument and return types of views and actions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Paginated(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class PageRequest:
-    """A request of a user who has logged in."""
+    """A request from a logged-in user."""
 
     account: Account
     params: Mapping[str, str]
@@ -51,7 +51,7 @@ class PageRequest:
 
     @property
     def author(self) -> str:
-        """Who is making the request: the user of the cluster, or else the one who runs the console."""
+        """The name of the requester: the cluster user, or else the OS user who runs the console."""
         try:
             return f"{self.account.user or getpass.getuser()} (console)"
         except (KeyError, OSError):  # the user ID has no name, as in some containers
@@ -74,7 +74,7 @@ class PageRequest:
         """Return a parameter as a 64-bit integer, or 0.
 
         Raises:
-            UsageError: If it is something else.
+            UsageError: If it is not a 64-bit integer.
         """
         try:
             if abs(value := int(self.text(name) or "0", base)) < 2**63:
@@ -84,7 +84,7 @@ class PageRequest:
         raise UsageError(f"{name} must be a 64-bit integer, got {clip(self.text(name))!r}")
 
     def matches(self, *texts: str) -> bool:
-        """Return whether one of the texts contains the search term."""
+        """Return whether any of the strings contains the search term."""
         term = self.text("q").strip().lower()
         return not term or any(term in text.lower() for text in texts)
 
@@ -105,7 +105,7 @@ class PageRequest:
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """An input of a dialog."""
+    """An input field of a dialog."""
 
     name: str
     label: str
@@ -121,8 +121,8 @@ class Prompt:
 
     Attributes:
         title: The question.
-        button: The label of the button that confirms.
-        text: What will happen.
+        button: The label of the confirmation button.
+        text: A description of the effect.
         warning: The risk; also marks the button as dangerous.
         items: The affected objects.
         diff: The field, old value and new value of each change.
@@ -146,7 +146,7 @@ class Prompt:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A change. `prompt` describes it without side effects; `apply` makes it and returns a message for the log."""
+    """A change. `prompt` describes it without side effects; `apply` executes it and returns a log message."""
 
     prompt: Callable[[PageRequest], Awaitable[Prompt]]
     apply: Callable[[PageRequest], Awaitable[str]] | None = None

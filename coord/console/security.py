@@ -1,4 +1,4 @@
-"""Refuses requests from foreign sites, and tracks the browsers that have presented the token."""
+"""Rejects cross-site requests and tracks the browsers that have presented the token."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class BrowserSession:
 
     @property
     def expired(self) -> bool:
-        """Whether it has been idle for too long."""
+        """Whether the session has been idle for too long."""
         return time.monotonic() - self.last_seen > IDLE_TIMEOUT
 
     def should_log_reveal(self, message: str) -> bool:
@@ -54,7 +54,7 @@ class BrowserSession:
 
 
 def refusal(method: str, headers: Headers, allowed_hosts: Collection[str]) -> str | None:
-    """Return why a request must be refused regardless of its session, or None."""
+    """Return the reason to reject a request regardless of its session, or None."""
     host = headers.get("host", "").lower()
     name, _, port = host.rpartition(":")
     if (name if port.isdigit() else host) not in allowed_hosts:

@@ -17,13 +17,13 @@ from coord.console.app import Console
 
 
 class LoopbackServer:
-    """Serves a console below a random path.
+    """Serves a console under a random path.
 
     Browsers send a cookie to every port of its host, but only for URLs below its path. Keeping the path secret prevents
     the web server of another local user from receiving the session cookie.
 
     Attributes:
-        url: The link that admits a browser.
+        url: The link that grants a browser access.
     """
 
     def __init__(self, console: Console, listener: socket.socket) -> None:

@@ -62,7 +62,9 @@ class EtcdContainer:
             out, err = self._container.get_logs()
             self.stop()
             log = (out + err)[-2000:].decode("utf-8", "replace")
-            raise Unavailable(f"etcd in the container does not answer ({error}); the end of its log:\n{log}") from error
+            raise Unavailable(
+                f"etcd in the container is not responding ({error}); the end of its log:\n{log}"
+            ) from error
         return self
 
     def stop(self) -> None:

@@ -54,4 +54,4 @@ def coord_client(coord_server: FaultyServer) -> Iterator[Client]:
 
     with connect(coord_server.url) as client, use_as_default(client):
         yield client
-        discard_ended_loops()  # otherwise the clients of asynchronous tests would look for their server forever
+        discard_ended_loops()  # otherwise the clients of asynchronous tests would try to reconnect forever

@@ -55,7 +55,7 @@ class Proxy:
         self._link = Link.UP
         self._links: dict[int, Link] = {}  # by process id
         self._rate = 0
-        self._changed = asyncio.Event()  # belongs to the loop that first waits for it
+        self._changed = asyncio.Event()  # bound to the loop that first waits for it
         self._connections: set[asyncio.Task[Any]] = set()
         self._writers: dict[asyncio.StreamWriter, int] = {}  # with the process ID of their client
         self._ready: Future[None] = Future()

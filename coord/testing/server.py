@@ -81,7 +81,7 @@ class FaultyServer:
         """Stop the server and delete its data. May be called more than once."""
         if self._direct is not None:
             self._direct.close()
-        if self._proxy is not None:  # first, because the server would otherwise wait for connected clients
+        if self._proxy is not None:  # closed first, because the server would otherwise wait for connected clients
             self._proxy.stop()
         self._server.stop()
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -105,7 +105,7 @@ class FaultyServer:
     def expire(self, lease: int) -> None:
         """Expire a lease as if it had not been renewed. Its keys are deleted.
 
-        Its holder notices at the next renewal, within half the TTL.
+        Its holder detects this at the next renewal, within half the TTL.
 
         Raises:
             RequestRefused: If the lease does not exist.
@@ -168,7 +168,7 @@ class FaultyServer:
     def freeze(self) -> Iterator[None]:
         """Suspend the server during the ``with`` block, like a process that was stopped with SIGSTOP.
 
-        As after every suspension of more than a second, the server extends its leases by this time.
+        As after any suspension of more than a second, the server extends its leases by the time it was suspended.
 
         Raises:
             LocalServerError: If the server is not running.
@@ -203,7 +203,7 @@ class FaultyServer:
 class _Authentication:
     """Authentication of a single user, whose tokens can be invalidated.
 
-    Permissions are not checked. It is for testing clients that must authenticate, and reauthenticate while running.
+    Permissions are not checked. This class is for testing clients that must authenticate and later reauthenticate.
     """
 
     def __init__(self, user: str, password: str) -> None:
@@ -211,7 +211,7 @@ class _Authentication:
         self._valid: set[str] = set()
 
     def attach(self, table: Table) -> None:
-        """Require a token for all methods of etcd. Health checks need none."""
+        """Require a token for all etcd methods. Health checks are exempt."""
         table.rows[methods.AUTHENTICATE.path] = Row(methods.AUTHENTICATE, self._authenticate, needs_leader=False)
         table.authorizer = self
 
@@ -244,7 +244,7 @@ _CONNECTION_LOST: Final = Status(UNAVAILABLE, "Socket closed")
 
 
 class _Replies:
-    """Can drop the response to a write."""
+    """Drops the response to a write on demand."""
 
     def __init__(self) -> None:
         self._lose_next = False

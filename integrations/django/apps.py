@@ -15,7 +15,7 @@ import coord
 class CoordConfig(AppConfig):
     """Configures the default client, which `coord.lock` and all other functions use.
 
-    The setting has the arguments of `coord.configure`: ``COORD = {"url": "http://10.0.0.1:2379"}``.
+    The setting contains the arguments of `coord.configure`: ``COORD = {"url": "http://10.0.0.1:2379"}``.
     """
 
     name = "coord.integrations.django"
@@ -41,6 +41,6 @@ def check_server(app_configs: object, **_: Any) -> list[checks.CheckMessage]:
     try:
         coord.default_client().get("coord")
     except coord.CoordError as error:
-        text = f"coord's server does not answer: {error}"
+        text = f"coord's server is unreachable: {error}"
         return [checks.Warning(text, hint="Check COORD['url'] and that the server is running.", id="coord.W002")]
     return []

@@ -27,7 +27,7 @@ def migrate_once(
     If there are no unapplied migrations, no lock is taken and coord's server does not have to be reachable.
 
     Args:
-        database: Its alias in ``settings.DATABASES``.
+        database: The database's alias in ``settings.DATABASES``.
         lock: Name of the lock. By default it contains the host and the name of the database.
         timeout: Seconds to wait while another process migrates. None means no limit.
         ttl: Seconds after which another process may migrate if this one dies.

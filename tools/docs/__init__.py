@@ -1,1 +1,1 @@
-"""Extensions that the documentation site is built with. See mkdocs.yml."""
+"""Extensions used to build the documentation site. See mkdocs.yml."""

@@ -1,4 +1,4 @@
-"""Describes the `coord` command, from its own definitions."""
+"""Generates the reference for the `coord` command from its definitions."""
 
 import enum
 import inspect

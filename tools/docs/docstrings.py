@@ -6,7 +6,7 @@ from typing import Any
 import griffe
 
 EXAMPLE = re.compile(r"^Example:(?=\n +>>>)", re.M)
-"""Griffe recognizes doctests only under the plural. Otherwise Markdown renders them as nested quotations."""
+"""Griffe recognizes doctests only under the plural heading. Otherwise Markdown renders them as nested quotations."""
 
 EXCEPTIONS = re.compile(r"^(    [A-Z]\w+(?:, [A-Z]\w+)*)\.$", re.M)
 """A line of exceptions that need no description. Griffe requires a colon after them."""

@@ -1,7 +1,7 @@
 """Derives the blocking classes of the recipes and the client from the asyncio ones.
 
-`recipes/locks/lock.py` defines `AsyncLock`, which becomes `Lock` in `recipes/_blocking/locks/lock.py`. So each
-signature and docstring is written once.
+`recipes/locks/lock.py` defines `AsyncLock`, which becomes `Lock` in `recipes/_blocking/locks/lock.py`. Each signature
+and docstring is therefore written only once.
 
 There is one rule: a definition whose name begins with ``Async`` or ``async_`` is copied without ``async``, ``await``
 and these prefixes, and ``run_async`` becomes ``run_blocking``. Everything else is imported from the source module.
@@ -114,7 +114,7 @@ def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
 
 
 def _result_type(found: Source, node: ast.Subscript) -> Iterator[Edit]:
-    """``Coroutine[Any, Any, R]`` becomes ``R``: blocking code gets what would have been awaited."""
+    """``Coroutine[Any, Any, R]`` becomes ``R``: blocking code returns the result directly."""
     yields = ast.unparse(node.value) == "AsyncGenerator"
     parts = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
     (start, end), (first, last) = found.span(node), found.span(parts[0 if yields else -1])

@@ -29,7 +29,7 @@ SUMMARIES: Final = {
 }
 
 Origins = dict[str, tuple[str, str]]
-"""For each name of a public module, the module that it is imported from and its name there."""
+"""Maps each name of a public module to its source module and its name there."""
 
 
 def origins(module: str) -> Origins:

@@ -58,7 +58,7 @@ class Imports:
         self.lines: dict[str, str] = {}
 
     def add(self, found: Source, name: str) -> str:
-        """Import a name that `found` uses; return its local name, which is numbered if it is taken."""
+        """Import a name that `found` uses; return its local name, with a numeric suffix if there is a conflict."""
         if hasattr(builtins, name) and name not in found.defined and name not in found.imported:
             return name
         where, original = origin(found, name)
@@ -84,7 +84,7 @@ class Imports:
 
 
 def constructor(found: Source, owner: ast.ClassDef, imports: Imports) -> tuple[Source, Function, str | None]:
-    """Find `__init__` in the class or its first bases. Also return the type argument that it is inherited with."""
+    """Find `__init__` in the class or its first bases. Also return the type argument passed to that base."""
     variable = None
     while not (own := [node for node in owner.body if isinstance(node, Function) and node.name == "__init__"]):
         base = owner.bases[0]

@@ -1,4 +1,4 @@
-"""Finds the types that the public API mentions, so that `coord.types` exports all of them."""
+"""Finds the types that the public API references, so that `coord.types` exports all of them."""
 
 from __future__ import annotations
 

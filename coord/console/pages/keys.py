@@ -1,4 +1,4 @@
-"""Keys: the tree, the revisions of a key, and the tail of events."""
+"""Keys: the key tree, the revisions of a key, and recent events."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def keys(page: PageRequest) -> dict[str, Any]:
 
 
 async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
-    """List a folder. Large subfolders are skipped, and counted from the number of keys that remain after them."""
+    """List a folder. Large subfolders are skipped; their size is derived from the number of keys after them."""
     listing, end, deadline = Listing(), _prefix_end(prefix), time.monotonic() + _TIME_BUDGET
     revision, skipped, remaining = 0, b"", 0
     while True:

@@ -46,7 +46,7 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
     async def doctor() -> list[Finding]:
         return await asyncio.to_thread(account.blocking_client.doctor, lock_graph=account.feed.locks.graph)
 
-    # Busy clusters change all the time, so the checks are repeated once per tick at most, and after each action.
+    # Busy clusters change constantly, so the checks run at most once per tick and after each action.
     findings = account.cache.get("doctor", doctor, account.ticks)
     return await asyncio.gather(findings, inventory())
 

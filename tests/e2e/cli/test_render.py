@@ -90,7 +90,7 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
     file = Rendered(client, tmp_path, "{{ config('/app/').level }}\n", check="! grep bad {}", reload=reload)
     file.wait_for("good\n")
     client.put("/app/level", "bad")
-    with pytest.raises(RuntimeError, match="file stays as it is: the check failed with exit code 1\nbad"):
+    with pytest.raises(RuntimeError, match="file was not updated: the check failed with exit code 1\nbad"):
         file.wait_for("bad\n")
     assert file.path.read_text() == "good\n"
     client.put("/app/level", "better")
@@ -100,7 +100,7 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
 
 
 def test_a_missing_key_is_an_error(client: coord.Client, tmp_path: Path) -> None:
-    with pytest.raises(RuntimeError, match=r"file stays as it is: .* has no attribute 'level'"):
+    with pytest.raises(RuntimeError, match=r"file was not updated: .* has no attribute 'level'"):
         Rendered(client, tmp_path, "{{ config('/app/').level }}").update()
 
 
