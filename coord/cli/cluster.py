@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 NO_LEADER: Final = (
     "The cluster has no leader: no majority of its voting members is running. Start the missing members.\n"
-    "If they are permanently lost, restart a survivor with --force-new-cluster. It keeps its data and forms a new\n"
-    "cluster with a single member."
+    "If they are permanently lost, restart a remaining one with --force-new-cluster. It keeps its data and forms a\n"
+    "new cluster with a single member."
 )
 _RETRY_SECONDS = 1.0
 
