@@ -230,7 +230,7 @@ class Member:
         else:
             return reader
         reader.close()
-        await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # it retries immediately, which would flood both logs
+        await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # the peer retries immediately, which would flood both logs
         raise Refused(refusal)
 
     @contextlib.asynccontextmanager

@@ -59,7 +59,7 @@ _CLOSE_CONNECTIONS_S = 2.0
 """How long the last responses may take to reach the clients. Half a second was too short on a busy machine."""
 
 _PEER_MESSAGE_MARGIN = 32 << 20
-"""For entries from a member with a higher ``--max-request-bytes``."""
+"""Headroom for entries from a member with a higher ``--max-request-bytes``."""
 
 _OPEN_PEER_PORT = (
     "the peer port requires no client certificate: anyone who can reach it can read and change all data; "
@@ -84,7 +84,8 @@ class Server:
         health: The health service.
         failure: The error that stopped the server, or None.
         started: Whether the server has started serving clients.
-        idle_since: The `time.monotonic` time since which it has had no connections or leases; None if it has any.
+        idle_since: The `time.monotonic` time at which the server last became idle (no connections or leases); None if
+            it is not idle.
     """
 
     def __init__(
@@ -220,7 +221,7 @@ class Server:
         except Exception as error:
             if self.failure is None:
                 raise
-            # `error` may only say that the server was stopped; `failure` is the cause.
+            # `error` may only report that the server was stopped; `failure` is the cause.
             raise StartError(str(self.failure)) from error
         self._announce()
         self._start_timers(loop)
@@ -396,7 +397,7 @@ class Server:
             self.fail(error)
 
     async def stop(self) -> None:
-        """Shut down in order: reject new calls, end streams, finish proposals, flush the data, close the directory."""
+        """Shut down in order: reject new calls, close streams, finish proposals, flush data, close the directory."""
         self.request_stop()
         self.health.set_serving(False)
         for timer in self._timers:

@@ -61,7 +61,7 @@ class Authenticator:
         return None
 
     def _login_barrier(self, ctx: Context) -> Pending[None] | None:
-        """Return what to wait for if the token is unknown: the client may have just logged in on another member."""
+        """Return what to wait for if the token is unknown: the client may have just logged in to another member."""
         token = _token_of(ctx)
         if token is None or self._tokens is not None or not self._store.enabled or token in self._store.logins:
             return None
@@ -69,7 +69,7 @@ class Authenticator:
 
     def _authorize(self, ctx: Context, row: Row) -> None:
         if row.method.kind is Kind.BIDI:
-            return  # checks each of its requests
+            return  # streams authorize each request separately
         ctx.identity = self.identify(ctx)
         if row.rule is Rule.ADMIN:
             self._store.check_admin(ctx.identity)
@@ -200,7 +200,7 @@ class AuthApi:
         try:
             hashed = b64decode(request.hashedPassword, validate=True)
         except ValueError:
-            raise Refused(statuses.NO_PASSWORD_USER) from None  # etcd's answer
+            raise Refused(statuses.NO_PASSWORD_USER) from None  # the error that etcd returns
         self._passwords.check_cost(hashed)
         return self._replica.propose_for(ctx.identity, user_change_password=request)
 

@@ -79,8 +79,8 @@ class ClusterApi:
         return self._change(rpc_pb2.MemberRemoveResponse, lambda changes: changes.remove(request.ID))
 
     async def _remove_itself(self, own_id: int) -> Any:
-        # The other members may stop sending the log before this one learns that its removal is committed. But they also
-        # reject its messages with that reason, which sets `is_removed`.
+        # The other members may stop replicating to this one before it learns that its removal is committed. In that
+        # case they reject its messages as coming from a removed member, which sets `is_removed`.
         try:
             return await self._change(rpc_pb2.MemberRemoveResponse, lambda changes: changes.remove(own_id))
         except Refused:
@@ -109,7 +109,7 @@ class ClusterApi:
 
     async def _promote(self, request: rpc_pb2.MemberPromoteRequest) -> Any:
         response = None if self._replica.is_leader else await self._ask_leader(PROMOTE, request)
-        if response is None:  # this member leads
+        if response is None:  # this member is the leader
             response = await self._change(rpc_pb2.MemberPromoteResponse, lambda changes: changes.promote(request.ID))
         response.header.CopyFrom(self._state.header(revision=0))
         with suppress(TimeoutError):

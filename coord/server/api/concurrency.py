@@ -114,7 +114,7 @@ class ConcurrencyApi:
         return election_pb2.ProclaimResponse(header=changed.header)
 
     async def resign(self, ctx: Context, request: election_pb2.ResignRequest) -> election_pb2.ResignResponse:
-        """Give up the caller's leadership or candidacy, if any.
+        """Resign the caller's leadership or withdraw its candidacy, if any.
 
         Raises:
             Refused: If the request has no leader key.
@@ -173,7 +173,7 @@ class ConcurrencyApi:
         async def serve(ctx: Context, stream: CallStream) -> None:
             request = await stream.receive()
             try:
-                ctx.identity = await self._identify(ctx)  # not in the table: these errors lose their code too
+                ctx.identity = await self._identify(ctx)  # done here so that these errors lose their code too
                 await stream.send(await handle(ctx, request))
             except Refused as refused:
                 # In etcd, these services are clients of the other services and lose the status codes of their errors.
@@ -238,7 +238,7 @@ class ConcurrencyApi:
         success: list[rpc_pb2.RequestOp],
         failure: list[rpc_pb2.RequestOp] | None = None,
     ) -> rpc_pb2.TxnResponse:
-        """Run a transaction that succeeds if the key was created at this revision; 0 if it must not exist."""
+        """Run a transaction that succeeds if the key was created at this revision. 0 means it must not exist."""
         response: rpc_pb2.TxnResponse = await self._kv.txn(ctx, _txn(key, revision, success, failure))
         return response
 

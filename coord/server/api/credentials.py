@@ -34,7 +34,7 @@ PASSWORD_BYTES_MAX: Final = 72
 _KNOWN_MAX: Final = 10_000
 
 _COST_MAX: Final = 16
-"""A check takes about four seconds at this cost, and days at 31, during which other logins are blocked."""
+"""One check takes about four seconds at this cost and days at cost 31. Other logins are blocked meanwhile."""
 
 
 class Passwords:

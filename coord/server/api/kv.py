@@ -32,7 +32,7 @@ def _range_stream_slots() -> asyncio.Semaphore:
 
 
 def _lanes() -> tuple[object, object]:
-    """The scheduler's lanes for the small and the large reads of one connection.
+    """The scheduler lanes for one connection's small and large reads.
 
     Reads run sequentially; otherwise a few kilobytes of requests could load hundreds of copies of the store into
     memory.
@@ -195,7 +195,7 @@ def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:
 
 
 def _next_part(parts: Parts) -> Steps[bytes]:
-    """Return the next non-empty chunk, or b"" at the end, working in steps."""
+    """Incrementally compute the next non-empty chunk and return it, or b"" at the end."""
     for units, part in parts:
         if part:
             return part

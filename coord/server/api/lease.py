@@ -64,7 +64,7 @@ class LeaseApi:
         Raises:
             Refused: If the request cannot be accepted now, or there is no user.
         """
-        self._check_user(ctx.identity)  # the table does not check it for the lock and election services
+        self._check_user(ctx.identity)  # the handler table skips this check for locks and elections
         if not request.ID:
             request.ID = self._free_id()
         request.TTL = max(request.TTL, self._lessor.min_ttl)
@@ -105,7 +105,7 @@ class LeaseApi:
     async def _time_to_live_from_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
         answer = await self._ask_leader(LEASE_TIME_TO_LIVE, request)
         if answer is not None:
-            answer.header.CopyFrom(self._state.header())  # always that of the member the client called
+            answer.header.CopyFrom(self._state.header())  # always from the member that the client called
             return answer
         answer = self._time_to_live_as_leader(request)
         return await answer if isinstance(answer, Pending) else answer

@@ -39,7 +39,7 @@ class LeaseOwners:
         self.declare(ctx, (lease,))
 
     def declare(self, ctx: Context, leases: Iterable[int]) -> None:
-        """Record the caller as the owner of these leases, if its metadata says so."""
+        """Record the caller as the owner of these leases if its metadata identifies its process."""
         owner = ctx.metadata.get(OWNER_METADATA)
         if not isinstance(owner, str):
             return
@@ -64,7 +64,7 @@ class LeaseOwners:
         self._unwatch(owner)
         for lease, each in self._owners.items():
             if each == owner and lease in self._lessor:
-                with suppress(Refused):  # it expires instead
+                with suppress(Refused):  # the lease expires instead
                     self._replica.propose(user=ROOT, lease_revoke=LeaseRevokeRequest(ID=lease))
 
     def _unwatch(self, owner: str) -> None:

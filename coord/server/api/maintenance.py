@@ -79,7 +79,7 @@ class MaintenanceApi:
         )
 
     def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Any:
-        """Hash this member's keys. As in etcd, the value is only good for comparing members of the same version."""
+        """Hash this member's keys. As in etcd, hashes are only comparable between members of the same version."""
         hashed = self._replica.scheduler.start(self._state.hash_kv_steps(0))
         return hashed.map(lambda found: rpc_pb2.HashResponse(header=found.header, hash=found.hash))
 

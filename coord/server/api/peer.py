@@ -47,7 +47,7 @@ from coord.server.transport.web import PLAIN, not_found
 _log = logger(__name__)
 
 _NOT_A_MEMBER: Final = Status(statuses.UNAVAILABLE, "the caller is not in this member's list of members")
-"""UNAVAILABLE makes a new member retry: this one may be about to apply its addition."""
+"""UNAVAILABLE makes a new member retry, since this member may not have applied its addition yet."""
 
 _MAX_LOGGED: Final = 100
 """Limit on logged rejection reasons. They contain caller-supplied text, which must not exhaust memory."""
@@ -105,7 +105,7 @@ class PeerService:
         if members.get(sender) is not None:
             self._network.receive(messages)
         elif members.is_removed(sender):
-            # It learns of its removal when it reconnects. The others no longer send it entries.
+            # The peer learns of its removal when it reconnects. The other members no longer send it entries.
             raise Refused(REMOVED)
         else:
             self._network.receive_from_unknown(sender, messages)

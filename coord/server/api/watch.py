@@ -1,9 +1,9 @@
 """The Watch service. A stream multiplexes any number of watchers.
 
 Responses are buffered in a bounded per-stream queue. After each slice of applied entries, and before those entries are
-acknowledged, each stream's queue is written to its connection as a whole. If the client has not made room for that, a
-task sends the responses as the client reads them, so a slow client delays only itself. While the queue is full, no
-further requests are read, because each request adds a response.
+acknowledged, each stream's whole queue is written to its connection. If the connection cannot accept that much, a task
+sends the responses as the client reads them, so a slow client delays only itself. While the queue is full, no further
+requests are read, because each request adds a response.
 
 Source: etcd server/etcdserver/api/v3rpc/watch.go.
 """
@@ -80,7 +80,7 @@ class WatchApi:
             session.flush()
 
     def _refusal(self, ctx: Context, request: rpc_pb2.WatchCreateRequest) -> str:
-        """Return why the caller may not watch these keys, formatted as a Go gRPC error; empty if it may."""
+        """Return why the caller may not watch these keys, formatted as a Go gRPC error; empty if allowed."""
         try:
             if self._auth.enabled:
                 self._auth.check_keys(self._identify(ctx), request.key or b"\0", request.range_end)

@@ -13,7 +13,7 @@ def require_package(package: str, needed_by: str, module: str = "") -> None:
     """Check that an optional package is installed. `module` is its import name, if that differs.
 
     Raises:
-        ConfigError: It is not.
+        ConfigError: If the package is not installed.
     """
     try:
         import_module(module or package)

@@ -37,7 +37,7 @@ class Flag:
         kind: The type of the value.
         default: The default shown in the help.
         text: The description in the help.
-        target: The field of `ServerConfig` that the flag sets, unless it is named like the flag.
+        target: The `ServerConfig` field that the flag sets, if its name differs from the flag's.
         support: How this server handles the flag.
         choices: The allowed values, or empty to allow any.
         scale: The factor that converts the flag's value to the field's unit.

@@ -263,7 +263,7 @@ class ServerConfig:
         return self.auto_compaction_mode, self.retention
 
     def serves_v2(self, *, authentication: bool) -> bool:
-        """Return whether the v2 API is enabled, given whether authentication is."""
+        """Return whether the v2 API is enabled, which may depend on whether authentication is enabled."""
         if self.enable_v2 is not None:
             return self.enable_v2
         urls = (*self.listen_client_urls, *self.listen_client_http_urls)

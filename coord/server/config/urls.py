@@ -35,7 +35,7 @@ def parse_config_url(url: str) -> Url:
 
 
 def check_bindable(url: Url) -> None:
-    """Check that a listener can bind to the address. Host names other than localhost may change, so are rejected.
+    """Check that a listener can bind to the address. Rejects host names except localhost, as they may change.
 
     Source: etcd server/embed/config.go checkBindURLs.
     """

@@ -5,7 +5,7 @@ Start with `replica.py`: it turns requests into log entries, writes them in batc
 ::
 
     admission, version_guard   which commands may enter the log
-    proposals, group_commit    commands on their way into the log
+    proposals, group_commit    queue and batch commands for the log
     commands, applier          the format of log entries, and how they reach the state machine
     reads, renewals            linearizable reads and lease renewals
     raft_driver                Raft, with its log in memory

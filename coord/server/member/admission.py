@@ -16,8 +16,8 @@ from coord.server.state.costs import LEASE_OVERHEAD, PUT_OVERHEAD, put_cost, txn
 from coord.server.state.v2.store import v2_cost
 
 _ALLOWED_IN_RESERVE: Final = frozenset(("alarm", "compaction", "lease_revoke", "lease_checkpoint", "member_attributes"))
-"""Commands that are accepted when only the reserved disk space is left. They either free space, or are small entries
-that release dead clients' locks and keep live clients' locks."""
+"""Commands that are accepted when only the reserved disk space is left. They either free space or are small entries
+needed to release the locks of dead clients and preserve those of live clients."""
 
 _MIN_ROOM_FOR_DELETES: Final = 4 * 1024 * 1024
 """With this much room in the current log segment, deletions are accepted as well: releasing a lock deletes a key."""
@@ -117,7 +117,7 @@ class Quota:
 
         Args:
             limit: The quota in bytes.
-            largest: The highest cost that a request can have.
+            largest: The maximum cost of a request.
             size: Returns the size of the database.
             alarm: Called on each rejection.
         """

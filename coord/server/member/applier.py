@@ -35,7 +35,7 @@ class EntryApplier:
         self._pending = pending
 
     def begin(self, entry: Entry) -> Outcome | Steps[Outcome]:
-        """Apply an entry, or return the steps that do so."""
+        """Apply an entry, or return the steps for applying it incrementally."""
         changes_members = entry.kind == CONF_CHANGE
         data = self._consensus.change_context(entry.data) if changes_members else entry.data
         if not data:

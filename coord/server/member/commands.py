@@ -26,7 +26,7 @@ KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for ki
 _CHANGE_KINDS = {MembershipChange.REMOVE: ChangeKind.REMOVE, MembershipChange.PROMOTE: ChangeKind.ADD_VOTER}
 
 _HEADER_TAG = 3  # the header field of etcd's request: a two-byte tag and a one-byte length
-_MARGIN = 128  # a request that is this much smaller than the limit need not be measured exactly
+_MARGIN = 128  # requests this far below the limit need not be measured exactly
 _SUFFIX = (1 << 48) - 1
 
 

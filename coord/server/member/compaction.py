@@ -143,7 +143,7 @@ class CompactionRunner:
         self._job: Job[None] | None = None
 
     def check(self) -> None:
-        """Start if a compaction is pending. Called after each slice of applied entries."""
+        """Start deleting if a compaction is pending. Called after each slice of applied entries."""
         if (self._job is None or self._job.done) and self._state.compaction_pending:
             self._job = self._scheduler.start_background(self._steps(), self._fatal)
 

@@ -108,8 +108,8 @@ class CorruptionCheck:
         members = [member.ID for member in state.members.list()]
         others = [member for member in members if member != replica.identity.member_id]
         answers = dict(zip(others, await asyncio.gather(*(self._ask(each, request) for each in others)), strict=True))
-        # A follower may have applied more than this leader had when it sent the request, but not more than is committed
-        # now.
+        # A follower may have applied more entries than this leader had when it sent the request, but never more than
+        # are now committed.
         await replica.wait_linearizable()
         found = comparable_hashes(own_hash, answers, state.revision, state.compact_revision)
         corrupt = find_corrupt_members(found, len(members))

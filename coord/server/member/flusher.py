@@ -31,7 +31,7 @@ FLUSH_SECONDS = 0.15
 """Interval between flushes. Each flush costs an fsync, so this should not be shorter."""
 
 MAX_PENDING_BYTES = 16 * 1024 * 1024
-"""Above this amount of unflushed changes, a flush starts immediately. They use memory and slow down the next flush."""
+"""A flush starts immediately above this amount of unflushed changes, which use memory and slow the next flush."""
 
 MAX_LOG_BYTES = 256 << 20
 """Limit on entries held in memory during a slow flush. No-op entries do not count towards the overlay's size."""

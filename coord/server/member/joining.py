@@ -32,7 +32,7 @@ JOIN_SECONDS: Final = 30.0
 """How long a joining member retries if no peer responds. After a power outage, all may still be starting."""
 
 SETTLE_SECONDS: Final = 10.0
-"""How long it retries after the first response: a member that has just started may not know the latest members yet."""
+"""How long to retry after the first response. A member that has just started may have a stale member list."""
 
 _RETRY_SECONDS: Final = 0.5
 _NO_ANSWER: Final = (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED)
@@ -121,8 +121,8 @@ def _listed(members: Iterable[frozenset[str]]) -> str:
 async def _check_not_started_before(config: ServerConfig, environment: Environment) -> None:
     """Check with the other founding members whether this member has already been bootstrapped.
 
-    A member that lost its disk and started again could vote a second time in one term, and elect a leader that lacks
-    entries that this member had acknowledged.
+    A member that restarts after losing its disk could vote twice in one term and elect a leader that lacks entries this
+    member had acknowledged.
 
     Source: etcd server/etcdserver/cluster_util.go isMemberBootstrapped.
 

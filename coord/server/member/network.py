@@ -28,7 +28,7 @@ DISK_HANG_SECONDS: Final = 3.0
 """A disk is considered stalled if one write takes longer than this."""
 
 DATABASE_HANG_SECONDS: Final = 10.0
-"""Likewise for a database that lags continuously. One flush may write hundreds of megabytes."""
+"""The stall threshold for a continuously lagging database. One flush may write hundreds of megabytes."""
 
 SNAPSHOT_RETRY_SECONDS: Final = 10.0
 """A snapshot is offered again if the member has not started fetching it, or has not installed it, within this time."""
@@ -378,7 +378,7 @@ class Network:
                 await self._leadership_changed
 
     async def _wait_briefly_for_leader(self) -> None:
-        """Wait briefly for a leadership change: the leader may have been elected without knowing it yet."""
+        """Wait briefly for a leadership change, since the newly elected leader may not know it has won yet."""
         try:
             async with asyncio.timeout(0.1):
                 await self._leadership_changed

@@ -1,4 +1,4 @@
-"""Delays leader messages that a later message will probably supersede. Each one saved also saves a response.
+"""Delays leader messages that will probably be superseded. Each message avoided also avoids a response.
 
 - A new commit index waits for the next entries, which carry it anyway.
 - A read needs only a majority, so heartbeats to the slower followers are delayed.
@@ -15,7 +15,7 @@ from coord.server.raft.messages import Kind, Message
 DELAY_SECONDS: Final = 0.002
 
 ACTIVE_SECONDS: Final = 1.0
-"""For this long after forwarding a request, a follower gets each commit index immediately, for its waiting clients."""
+"""How long after forwarding a request a follower gets each commit index immediately, since its clients are waiting."""
 
 
 class Outbox:

@@ -20,7 +20,7 @@ class PauseDetector:
     must get the time from here: after a pause, keep-alives, the expiry scan and this class's `tick` run in any order.
 
     Args:
-        extend_leases: Called with the length of each pause in seconds, before `now` returns the time after it.
+        extend_leases: Called with the length of each pause in seconds, before `now` returns a post-pause time.
     """
 
     def __init__(self, clock: Callable[[], float], metrics: Metrics, extend_leases: Callable[[float], None]) -> None:

@@ -6,7 +6,7 @@ term, it can safely resubmit all its proposals from earlier terms that it has no
 
 **Lost messages.** A follower forwards its proposals to the leader. Such a message may be lost or delayed indefinitely,
 so it is valid only in the term that it specifies, and its proposals are numbered: the leader accepts each number once.
-The follower can therefore resend whatever it has not seen applied for a while.
+The follower can therefore resend any proposal that has not been applied after a while.
 
 **Backpressure** is applied where entries enter the log. Each member has a window of in-flight proposals; further
 proposals are queued, and rejected when the queue is full. While a member is behind on applying or flushing, it submits
@@ -115,7 +115,7 @@ class ProposalTracker:
         self._send = send
         self._resend_seconds = request_timeout * _RESEND_AFTER
         self._in_flight: dict[int, tuple[int, Proposal, int]] = {}  # request ID -> term, proposal, number or 0
-        self._number = 0  # of the last forwarded proposal
+        self._number = 0  # number of the last forwarded proposal
         self._term = 0  # the term in which the proposals in `_sent` were forwarded
         self._sent: dict[int, tuple[int, float]] = {}  # number -> request ID, time of the last message; ascending
 

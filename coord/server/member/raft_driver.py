@@ -76,7 +76,7 @@ class RaftDriver(RaftNode):
     def _yields_leadership(self, change: ConfChange) -> bool:
         """Transfer leadership first if `change` removes this leader; the new leader then gets the proposal.
 
-        Otherwise the remaining members, who ignore a removed member, would have no leader for an election timeout.
+        Otherwise the remaining members, which ignore a removed member, would have no leader for an election timeout.
         """
         if self._yielded_in_term == self.term or (change.kind, change.id) != (ChangeKind.REMOVE, self.id):
             return False
@@ -94,7 +94,7 @@ class RaftDriver(RaftNode):
         return max(active, key=lambda member: status.peers[member].match, default=0)
 
     def committed_after(self, index: int) -> list[Entry]:
-        """Return the committed entries after `index`, which must not precede those already handed off."""
+        """Return the committed entries after `index`, which must not precede the entries already handed off."""
         return self._core.log.entries(index + 1, self.commit + 1, sys.maxsize)
 
     def fastest_quorum(self) -> list[int]:
@@ -166,7 +166,7 @@ class RaftDriver(RaftNode):
         return index + 1 >= self._log.first_index()
 
     def _retained_indexes(self, newest: int) -> list[int]:
-        """Return the indexes after which snapshot recipients need the log: the snapshot's, or their progress since."""
+        """Return the index after which each snapshot recipient needs the log: its snapshot's or its later progress."""
         known = self._core.tracker.progress
         reached = [max(index, known[member].match) for member, index in self._retained.items() if member in known]
         return [index for index in reached if newest - index <= RETAINED_ENTRIES]
@@ -206,7 +206,7 @@ def make_raft_driver(
         log.install(SnapshotMetadata(mark.index, mark.term, conf))
     log.append(entries)
     found = recovered.hard_state
-    # A write of the commit index alone is not synced. But applied entries are always committed.
+    # A write that changes only the commit index is not synced, but applied entries are always committed.
     log.set_hard_state(HardState(max(found.term, first_term), found.vote, max(found.commit, applied)))
     settings = Settings(
         id=member_id,

@@ -24,7 +24,7 @@ class ReadIndexQueue:
         self._new_token = new_token
         self._next: list[int] = []  # reads waiting for the next request to the leader
         self._asked: list[int] = []  # reads waiting for the response to the current request
-        self._token = b""  # of the current request
+        self._token = b""  # token of the current request
         self._asked_at = 0.0
         self._without_index: set[int] = set()  # reads that need only leadership confirmation
         self._confirmed: deque[tuple[int, list[int]]] = deque()  # read index, and the reads that wait for it

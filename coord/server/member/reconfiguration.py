@@ -49,7 +49,7 @@ class Reconfiguration:
         if not self._network.listening:
             raise Refused(_NOT_LISTENING)
         voters = self._voters()
-        # The check must not apply to a single member, or it could never get a second one.
+        # The check must not apply to a single-member cluster, or a second member could never be added.
         if self._strict and len(voters) > 1:
             needed = _majority(len(voters) + 1)
             if not member.isLearner and sum(bool(each.name) for each in voters) < needed:

@@ -4,8 +4,8 @@ Only the leader renews leases, and only after a majority has confirmed its leade
 partitioned must not renew leases that its successor revokes. Renewal does not wait for entries to be applied, so a slow
 entry cannot cause a lease to expire.
 
-A lease that must wait gets the TTL `RETRY`, and the member that received the client's request retries it. That way it
-does not block other clients' leases forwarded in the same batch.
+A lease that cannot be renewed yet gets the TTL `RETRY`, and the member that received the client's request retries it.
+That way it does not block other clients' leases forwarded in the same batch.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class LeaderRenewals:
         replica, state = self._replica, self._replica.state
         if not (state.lessor.primary and replica.is_leader):
             return [RETRY] * len(leases)
-        # Another member may have applied a committed revocation already, and show the lease's lock as free.
+        # Another member may already have applied a committed revocation and report the lease's lock as free.
         changing = self._changing() if replica.applied < replica.commit else ()
         ttls: list[int] = []
         cleared: list[LeaseCheckpoint] = []
@@ -166,6 +166,6 @@ class Renewals:
             batch.fail(Refused(TIMED_OUT))
 
     def _abandon_request(self) -> None:
-        """A paused or partitioned leader would block all renewals until its connection times out."""
+        """Cancel the request, or a paused or partitioned leader would block renewals until a connection timeout."""
         if self._request is not None:
             self._request.cancel()

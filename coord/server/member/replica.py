@@ -124,7 +124,7 @@ class Replica:
         self._queue: list[Proposal] = []  # not in the log yet
         self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process), self.environment.cpu_time)
         self._committed: deque[Entry] = deque()  # not completely applied
-        self._steps: Steps[Outcome] | None = None  # of the first entry, if it has started
+        self._steps: Steps[Outcome] | None = None  # steps of the first entry, if it has started
         self._entry_began = 0.0
         self._last_change = 0  # index of the last committed membership change
         self._readable: deque[int] = deque()  # reads whose index is applied
@@ -396,7 +396,7 @@ class Replica:
             for call in self.on_role_change:
                 call()
         if ready.read_states:
-            for request_id in self._reads.pop_ready(0):  # those of `confirm_leader`
+            for request_id in self._reads.pop_ready(0):  # reads from `confirm_leader`
                 self._release(request_id)
 
     def _persisted(self, ready: Ready) -> None:
@@ -488,7 +488,7 @@ class Replica:
         committed, units, limit = self._committed, 0, min(STEP, self.scheduler.budget)
         if committed:
             if self._steps is not None:
-                units = self._continue_entry(limit)  # separately, or a series of long entries would never be sealed
+                units = self._continue_entry(limit)  # on its own, or back-to-back long entries are never sealed
             else:
                 while committed and units < limit:
                     units += self._begin_entry(committed[0], limit)
@@ -517,7 +517,7 @@ class Replica:
         return units + self._continue_entry(limit)
 
     def _continue_entry(self, limit: int) -> int:
-        """Each entry gets the whole `limit`, so that only large ones are interrupted."""
+        """Continue the current entry. Each entry gets the whole `limit`, so only large ones are interrupted."""
         assert self._steps is not None
         units = 0
         try:
@@ -652,7 +652,7 @@ class Replica:
 def answer_as_leader(replica: Replica, answer: Callable[[], Steps[Any]]) -> Any:
     """Respond once this member's leadership is confirmed: immediately if possible, otherwise through a `Pending`.
 
-    A leader that was paused or partitioned does not know what its successor has renewed.
+    A leader that was paused or partitioned does not know which leases its successor has renewed.
 
     Raises:
         Refused: If this member is not the leader, or the replica has stopped.

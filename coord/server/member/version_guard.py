@@ -37,7 +37,7 @@ class VersionGuard:
         self._stored = stored
 
     def check(self, body: dict[str, Any]) -> Pending[None] | None:
-        """Return None if the command may be proposed, or a `Pending` that completes when it may or raises `Refused`.
+        """Return None if the command may be proposed now, else a `Pending` that completes then or raises `Refused`.
 
         Raises:
             Refused: If a member is too old.

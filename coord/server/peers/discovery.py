@@ -72,7 +72,7 @@ async def discover_cluster(config: ServerConfig) -> None:
         if own not in founders and config.initial_cluster_state == "existing":
             raise DiscoveryError(f"cannot find {own[0]} in the SRV records; add its record first")
     else:
-        # Not the whole URL: servers may contact different members of the service, and must compute the same IDs.
+        # Do not use the whole URL: servers may contact different members of the service but must compute the same IDs.
         config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
         entry = f"{member_id(own, config.initial_cluster_token):x}", _listed(config.name, own)
         founders = await find_founders(config, entry)
@@ -86,7 +86,7 @@ async def discover_cluster(config: ServerConfig) -> None:
 
 
 async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = None) -> list[PeerUrls]:
-    """Wait until all founders are known. `entry`, a member ID and its ``name=url,…``, is registered if there is room.
+    """Wait until all founders are known, registering `entry` (a member ID and its ``name=url,…``) if there is room.
 
     Raises:
         DiscoveryError: The token is unknown, or the discovery service rejects this server.
@@ -297,7 +297,7 @@ async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
         except NotYet as error:
             unresolved = error
     if unresolved is not None:
-        raise unresolved  # it may be this server's name, in which case it must not fall back to proxy mode
+        raise unresolved  # the name may be this server's, which must then not fall back to proxy mode
     return own
 
 

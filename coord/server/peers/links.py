@@ -10,8 +10,8 @@
 Messages for a member that cannot be reached are dropped. Raft resends them when needed, and queued ones would be stale
 by then.
 
-The protocol is private. Only members of one cluster speak it, and they identify themselves first (`handshake`), so that
-a wrong address does not cause a member to participate in another cluster.
+The protocol is private and used only between members of one cluster. They identify themselves first (`handshake`), so
+that a wrong address does not cause a member to participate in another cluster.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Peers:
         self._stopping: set[asyncio.Task[None]] = set()
 
     def set_members(self, members: Mapping[int, Sequence[str]]) -> None:
-        """Connect to exactly these members at these URLs; this member itself is ignored."""
+        """Connect to exactly these members at these URLs, skipping the local member."""
         wanted = {
             member: tuple(urls) for member, urls in members.items() if member != self._identity.member_id and urls
         }
@@ -145,7 +145,7 @@ class Peers:
 
 
 REACHABLE_SECONDS: Final = 1.0
-"""How long a connection must last before a member is reachable again. Keeps flapping from flooding the log."""
+"""How long a connection must last for a member to count as reachable again, so that flapping cannot flood the log."""
 
 _MAX_REASONS: Final = 8
 
@@ -179,7 +179,7 @@ class Peer:
         self._events = events
         self._logged: set[str] = set()  # why it is unreachable; empty if reachable
         self._reachable_timer: asyncio.TimerHandle | None = None
-        self._channels: dict[OutgoingConnection, Any] = {}  # gRPC channels to the URLs these connections found
+        self._channels: dict[OutgoingConnection, Any] = {}  # gRPC channels to the URLs that these connections use
         self._closing: set[asyncio.Task[None]] = set()
         self.urgent, self.bulk = (
             OutgoingConnection(urls, path, dialer.certificates, lambda: self.metadata, self._opened, self._broken)
@@ -203,7 +203,8 @@ class Peer:
         if old is not None:
             if connection.connected_at is None or not is_failing(old):
                 return old
-            # The member is back, possibly at a different URL. The old channel would fail calls until its next attempt.
+            # The member has reconnected, possibly at a different URL. The old channel would fail calls until its next
+            # attempt.
             task = asyncio.ensure_future(old.close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)

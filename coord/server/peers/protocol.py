@@ -21,7 +21,7 @@ _SERVICE: Final = "/coord.peer.Peer"
 URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
 
 OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
-"""The Raft message RPC of protocol version 1. Served only to tell such members why they are rejected."""
+"""The Raft message RPC of protocol version 1. Served only to give such members a reason for their rejection."""
 LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
 LEASE_TIME_TO_LIVE: Final = Method(
     f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY
@@ -37,7 +37,7 @@ PROTOCOL_VERSION: Final = "2"
 """Members with different versions reject each other."""
 
 REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
-"""Returned to a removed member, which may not know of its removal yet. It stops on receiving this."""
+"""Returned to a removed member, which may not know of its removal yet. The member stops when it receives this."""
 
 CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
     "coord-cluster-id",
@@ -63,7 +63,7 @@ def handshake(sender: MemberIdentity, recipient: int) -> tuple[tuple[str, str], 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """A sender's self-description, from the call metadata.
+    """The identity that a sender reports in its call metadata.
 
     Attributes:
         member: The sender's ID.

@@ -27,7 +27,7 @@ def _ignore(*_: object) -> None:
 
 
 IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
-"""For return routes. In particular, a server at an advertised address cannot declare this member removed."""
+"""No-op callbacks for return routes, so a server at an advertised address cannot declare this member removed."""
 
 
 class Senders:

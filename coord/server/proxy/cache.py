@@ -43,7 +43,7 @@ class ReadCache:
     def __init__(self, ttl_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._ttl_s = ttl_s
         self._clock = clock
-        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()  # the oldest first
+        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()  # oldest first
 
     async def read(
         self, caller: Hashable, request: rpc_pb2.RangeRequest, fetch: Callable[[], Awaitable[bytes]]

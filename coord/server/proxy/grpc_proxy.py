@@ -1,7 +1,8 @@
 """The gRPC proxy: serves etcd's v3 API by calling a member.
 
-Watches go through `watches`, serializable reads through `cache`. All other calls are forwarded unchanged. The proxy
-does no authentication itself: it forwards the client's token, and only clients with the same token share anything.
+Watches go through `watches`, and serializable reads through `cache`. All other calls are forwarded unchanged. The proxy
+does no authentication itself: it forwards the client's token, and state is shared only between clients with the same
+token.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class GrpcProxy:
         _log.info("started gRPC proxy", address=url.grpc_address)
 
     async def stop(self) -> None:
-        """End all streams, and give other calls a moment to finish."""
+        """Close all streams, and wait briefly for other calls to finish."""
         self._health.set_serving(False)
         self._table.serving = False
         self._table.end_streams(statuses.STOPPED)
@@ -100,7 +101,7 @@ class GrpcProxy:
         if method is methods.WATCH:
             return Row(method, self._watch)
         if method.kind is Kind.UNARY:
-            # Must be cancellable, or a client that gave up waiting for a lock would still acquire it.
+            # Must be cancellable, or a client that stopped waiting for a lock would still acquire it.
             return Row(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
         return Row(method, partial(self._stream, method))
 

@@ -186,7 +186,7 @@ class Members:
                 await member.disconnect()
 
     async def sync(self) -> None:
-        """Sync with the cluster's member list. The configured endpoints are kept: listed ones may be unreachable."""
+        """Sync with the cluster's member list. Configured endpoints are kept, as advertised ones may be unreachable."""
         try:
             found = await self.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest(), (), _TIMEOUT_S)
             listed = {parse_url(url) for each in found.members if not each.isLearner for url in each.clientURLs}
@@ -222,7 +222,7 @@ class Members:
         Raises:
             Refused: The stream failed.
         """
-        member = await self._choose(MEMBER_LOST)  # after NO_LEADER, etcd's Go client would give up its watches
+        member = await self._choose(MEMBER_LOST)  # after NO_LEADER, etcd's Go client would abandon its watches
         call = member.start_stream(method, metadata)
         sender = asyncio.create_task(_send_requests(call, receive))
         try:

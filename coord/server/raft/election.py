@@ -29,7 +29,7 @@ def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
     if pre_vote:
         become_pre_candidate(core)
         kind, term = Kind.PRE_VOTE, core.term + 1
-        # A pre-vote need not be durable, so the member's own counts immediately.
+        # A pre-vote need not be durable, so the member's own pre-vote counts immediately.
         if _record_vote(core, core.id, granted=True) is VoteResult.WON:
             campaign(core, pre_vote=False)
             return

@@ -375,7 +375,7 @@ class MemoryStorage:
     def append(self, entries: list[Entry]) -> None:
         """Append entries, first truncating the log at the first one's index."""
         first = self._entries[0].index
-        if entries and entries[0].index <= first:  # compacted meanwhile
+        if entries and entries[0].index <= first:  # compacted in the meantime
             entries = entries[first - entries[0].index + 1 :]
         if not entries:
             return

@@ -119,7 +119,7 @@ class Progress:
         return True
 
     def _limit_sent_commit(self) -> None:
-        """The entries will be resent along with the commit index."""
+        """Lower `sent_commit`, because the entries will be resent along with the commit index."""
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
 

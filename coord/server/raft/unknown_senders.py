@@ -19,7 +19,7 @@ _LEADERLESS_TIMEOUTS: Final = 3
 """The number of leaderless election timeouts before unknown senders are accepted. A normal election takes fewer."""
 
 _MAX_TERM_STEP: Final = 1 << 32
-"""Terms are 64-bit and must not be pushed to the point of overflow."""
+"""Terms are 64-bit and must not be allowed to overflow."""
 
 
 def accepts(core: Core, message: Message) -> bool:

@@ -110,7 +110,7 @@ class EmbeddedServer:
                     customize_table=self._customize_table,
                 )
                 finalizer = weakref.finalize(self, run.stop)
-                finalizer.atexit = False  # too early: clients still have to revoke their leases
+                finalizer.atexit = False  # would run too early, before clients revoke their leases
                 _servers.add(self)
                 try:
                     run.start()

@@ -38,7 +38,7 @@ class LocalServerFiles:
         """Become the directory's local server. Return False if there already is one.
 
         Write the PID now rather than when the server is ready. The file may still hold an earlier server's PID, which
-        may have been reused, and stopping a starting server would then kill an unrelated process.
+        may have been reused, so stopping this server during startup could kill an unrelated process.
         """
         if try_lock(self._directory / "data.lock") is None:
             return False
@@ -56,8 +56,8 @@ class LocalServerFiles:
     def release_if_idle(self, server: Server) -> bool:
         """Remove an idle server's socket unless a client is about to connect. Return whether the server may stop.
 
-        The lock on ``start.lock`` is then held until the process exits. A process that wants to start a server waits
-        for it, and finds ``data.lock`` free afterwards.
+        The lock on ``start.lock`` is then held until the process exits. A process that is about to start a server waits
+        for that lock and then finds ``data.lock`` free.
         """
         handle = try_lock(self._directory / "start.lock")
         if handle is None:

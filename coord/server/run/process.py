@@ -26,8 +26,8 @@ from coord.server.server import Server, StartError
 _log = logs.logger(__name__)
 
 _SWITCH_SECONDS = 0.0002
-"""Python's thread switch interval. Under load, the loop and the log writer thread wait this long for each other: with
-the default of 5 ms a put took 10 ms on a disk that needed 0.3 ms."""
+"""Python's thread switch interval. Under load, the loop and the log writer thread wait this long for each other. With
+the default of 5 ms, a put took 10 ms on a disk with 0.3 ms of latency."""
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _NAMES = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}

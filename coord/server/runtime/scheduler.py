@@ -72,7 +72,7 @@ class Scheduler:
         self._stopped = False
 
     def charge(self, units: int) -> None:
-        """Account for a step. Work that is not a job calls this itself, and does not begin while `exhausted`."""
+        """Account for a step. Work outside a job must call this directly, and must not begin while `exhausted`."""
         self.spent += units
         if units > self.largest_step:
             self.largest_step = units

@@ -51,7 +51,7 @@ class Caller(Protocol):
 
 
 class AuthStore:
-    """Users, roles and permission checks. The checks are meant only for when authentication is enabled.
+    """Users, roles and permission checks. Use the checks only when authentication is enabled.
 
     Attributes:
         enabled: Whether authentication is enabled.
@@ -249,7 +249,7 @@ class AuthStore:
         """Return a role.
 
         Raises:
-            Refused: If the user does not exist.
+            Refused: If the role does not exist.
         """
         if name not in self._roles:
             raise Refused(statuses.ROLE_NOT_FOUND)

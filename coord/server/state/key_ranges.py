@@ -8,7 +8,7 @@ Range = tuple[bytes, bytes | None]
 
 
 class KeyRanges:
-    """Ranges that overlap or touch are merged, so that a lookup is one bisection.
+    """Overlapping or adjacent ranges are merged, so that a lookup is a single binary search.
 
     A plain list would be too slow: a nested transaction of 1.5 MB can contain 70,000 operations.
     """

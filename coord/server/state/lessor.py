@@ -188,7 +188,7 @@ class Lessor:
         while queue and queue[0][0] <= now and len(expired) < limit and requeued < SCHEDULED_PER_CALL:
             lease_id = queue[0][1]
             lease = leases[lease_id]
-            if lease.expiry > now and lease_id not in self._revoking:  # renewed meanwhile
+            if lease.expiry > now and lease_id not in self._revoking:  # renewed in the meantime
                 self._enqueue(lease, lease.expiry)
                 requeued += 1
                 continue
@@ -275,7 +275,7 @@ class Lessor:
         return list(self._leases)
 
     def by_expiry(self, ids: list[int]) -> Steps[Iterator[tuple[float, int]]]:
-        """Sort leases, nearest expiry first. A lease that ends in the meantime counts as expired."""
+        """Sort leases, nearest expiry first. A lease that is removed in the meantime counts as expired."""
         pairs = []
         for lease_id in ids:
             lease = self._get(lease_id)

@@ -206,7 +206,7 @@ class StateMachine:
         return self.header_field() + ranges.single_key(self.store, request)
 
     def range_steps(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
-        """Read at the revision current at the first step, and return the parts of the encoded RangeResponse.
+        """Read at the revision that is current at the first step, and return the parts of the encoded RangeResponse.
 
         The parts of a large response are never joined: copying 300 MB would block the server for half a second.
 
@@ -224,7 +224,7 @@ class StateMachine:
         return parts
 
     def read_txn_steps(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse]:
-        """Run a read-only transaction at the revision current at the first step; see `readonly_ranges`.
+        """Run a read-only transaction at the revision that is current at the first step; see `readonly_ranges`.
 
         Raises:
             Refused: If a requested revision is compacted or in the future, or the response would be too large.

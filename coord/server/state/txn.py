@@ -64,7 +64,7 @@ whole database. A response this large already blocks the event loop for half a s
 second."""
 
 RESPONSE_TOO_LARGE: Final = Status(UNKNOWN, "the transaction was applied, but its response would be too large")
-"""The code is UNKNOWN, because clients take other codes to mean that the transaction was not applied."""
+"""The code is UNKNOWN, because clients interpret other codes as meaning that the transaction was not applied."""
 
 
 _COMPARED: Final = {
@@ -104,7 +104,7 @@ class Transaction:
         path = yield from self._choose_path(request)
         for operation in _flatten(path) if path.nested else path.operations:
             self._check(operation)
-            if path.nested:  # otherwise there are few, and each yield passes through several generators
+            if path.nested:  # a flat transaction has few operations, and yielding is costly
                 yield 1
         response = pb.TxnResponse()
         yield from self._execute(path, response)
@@ -130,7 +130,7 @@ class Transaction:
     # --- phase 1: comparisons
 
     def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
-        succeeded, compares = True, request.compare[:]  # see `coord.server.state.validation` for the copies
+        succeeded, compares = True, request.compare[:]  # `coord.server.state.validation` explains the copies
         for compare in compares:
             succeeded = succeeded and (yield from self._holds(compare))
         path = _Path(succeeded, (request.success if succeeded else request.failure)[:], [])

@@ -101,10 +101,10 @@ def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MA
 
 
 def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRanges]:
-    r"""Refuse a branch that writes a key twice. Returns the keys that it puts and the ranges that it deletes.
+    r"""Reject a branch that writes a key twice. Return the keys that it puts and the ranges that it deletes.
 
-    Two peculiarities of etcd are kept, because clients can see them. In a delete, the open end "\0" is compared like a
-    key, so the range is empty here. And deletes of a nested transaction conflict only with later operations.
+    Two etcd quirks are preserved because they are visible to clients. In a delete, the open end "\0" is compared like a
+    key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.
     """
     deletes = KeyRanges()
     for operation in operations:

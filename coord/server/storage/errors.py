@@ -9,12 +9,12 @@ class StorageError(Exception):
     ::
 
         StorageError
-        ├── WalFailed           a write or sync of the log failed; the process must end
+        ├── WalFailed           a write or sync of the log failed; the process must exit
         ├── WalCorrupted        the log is damaged in a way that a crash cannot explain
         ├── UnsupportedFormat   the files were written by a version that this one cannot read
-        ├── BackendFailed       a flush failed and must not be repeated; the process must end
-        ├── BackendFull         a flush found no space; it may be repeated
-        └── DataDirLocked       another process uses the data directory
+        ├── BackendFailed       a flush failed and must not be retried; the process must exit
+        ├── BackendFull         a flush ran out of space; it may be retried
+        └── DataDirLocked       another process is using the data directory
 
     These errors are internal. The server turns them into an exit message or an alarm.
     """

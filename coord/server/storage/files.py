@@ -18,7 +18,7 @@ from typing import Protocol
 
 from coord._system import files as system
 
-DATABASE_FILE = "data.mdb"  # LMDB's name
+DATABASE_FILE = "data.mdb"  # the name that LMDB uses
 SECTOR = 512
 """The smallest unit that a disk writes atomically. After a crash, each sector holds either the old or the new data."""
 
@@ -161,7 +161,7 @@ class RealDatabaseFiles:
         self.directory = directory
 
     def after_commit(self, copy: Callable[[str], None]) -> None:
-        del copy  # LMDB has synced
+        del copy  # LMDB has already synced
 
     def close(self) -> None:
         """Do nothing: there are no resources to release."""

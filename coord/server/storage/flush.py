@@ -138,5 +138,5 @@ def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]
 
 
 def _is_error(error: Exception, number: int) -> bool:
-    """LMDB's exceptions have only the text of an error, not its number."""
+    """LMDB's exceptions include only the error message, not the error number."""
     return error.errno == number if isinstance(error, OSError) else os.strerror(number) in str(error)

@@ -44,7 +44,7 @@ class LmdbBackend:
     other threads.
 
     Attributes:
-        applied: The last sealed (index, term). After a start, the position of the durable state.
+        applied: The last sealed (index, term). At startup, the position of the durable state.
         durable_applied: The (index, term) of the newest synced commit. The log may be purged up to it.
     """
 
@@ -304,7 +304,7 @@ def _open_environment(database_files: DatabaseFiles, map_size: int) -> lmdb.Envi
         map_size=map_size,
         max_dbs=len(Bucket),
         max_readers=_READERS_MAX,
-        writemap=False,  # it would let stray memory writes reach the disk and make the file as large as the map
+        writemap=False,  # True would let stray memory writes reach the disk and make the file as large as the map
         sync=database_files.sync,
         metasync=database_files.sync,
         mode=0o600,

@@ -51,7 +51,7 @@ async def connect(url: Url, **tls: Any) -> Streams:
         return await local_sockets.open_connection(url.path, **tls)
     hosts = await _resolve(url)
     errors = [OSError(f"cannot resolve {url.host}")]
-    # In random order, so that a retry gets past an address that drops packets.
+    # Try them in random order, so that a retry can avoid an address that drops packets.
     for host in random.sample(hosts, len(hosts)):
         try:
             return await asyncio.open_connection(host, url.port, **tls)
@@ -73,7 +73,7 @@ async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 async def reaches(url: Url, listening: Url) -> bool:
-    """Return whether a connection to `url` may reach the local address `listening`, however each is spelled."""
+    """Return whether a connection to `url` may reach the local address `listening`, in any notation."""
     if url.is_unix or listening.is_unix:
         return _socket_file(url) == _socket_file(listening)
     if url.port != listening.port:

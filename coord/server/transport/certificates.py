@@ -280,7 +280,7 @@ _REASONS = {
     "CA_MD_TOO_WEAK": "a certificate is signed with a weak digest, such as SHA-1",
     "EE_KEY_TOO_SMALL": "the key is too small; RSA needs 2048 bits",
     "CA_KEY_TOO_SMALL": "the key of a CA is too small; RSA needs 2048 bits",
-    "NO_CERTIFICATE_ASSIGNED": "private key does not match public key",  # they are of different types
+    "NO_CERTIFICATE_ASSIGNED": "private key does not match public key",  # the certificate and key have different types
 }
 
 

@@ -128,7 +128,7 @@ class Gateway:
         self._unary = {row.method.path: table.unary(row) for row in table if row.method.kind is Kind.UNARY}
         self._receive_bytes_max = receive_bytes_max
         self._handler_failed = handler_failed
-        # One thread each: however many clients send large messages, the event loop competes with two threads at most.
+        # One thread each, so the event loop competes with at most two threads however many clients send large messages.
         self._medium = ThreadPoolExecutor(1, "coord-json")
         self._large = ThreadPoolExecutor(1, "coord-json-large")
 
@@ -273,7 +273,7 @@ class HttpCall:
         return listeners.client_address(self._exchange.transport)
 
     def time_remaining(self) -> float | None:
-        """Return the seconds left of ``Grpc-Timeout``, or None if it is not set."""
+        """Return the seconds remaining until the ``Grpc-Timeout`` deadline, or None if it is not set."""
         timeout = self._headers.timeout
         return None if timeout is None else max(0.0, self._began + timeout - perf_counter())
 

@@ -34,7 +34,7 @@ _SMALL_BUFFER_BYTES = 4 << 10
 _BATCH_REQUESTS = 500
 
 _HELD_BYTES = 1 << 20
-"""Input limit for a held connection. Flow control allows a client far less before the server's SETTINGS."""
+"""Input limit for a held connection. Before the server's SETTINGS, flow control permits far less than this."""
 
 _TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its responses too slowly")
 
@@ -244,7 +244,7 @@ class UnaryCall(_Call):
             self._update_window()
             return b""
         request = bytes(self._buffer)
-        self._buffer.clear()  # from now on it may take effect, so it must not be rejected
+        self._buffer.clear()  # the call may take effect from here on, so it must not be rejected
         return request
 
     def _done(self, pending: Any) -> None:
@@ -428,7 +428,7 @@ class StreamCall(_StreamingCall):
 
 
 class BatchedCall(_StreamingCall):
-    """A stream whose batched handler runs in the read callback. Requests that arrive during a batch form the next."""
+    """A stream whose batched handler runs in the read callback. Requests that arrive meanwhile form the next batch."""
 
     __slots__ = ("_context", "_requests")
 

@@ -1,7 +1,7 @@
 """gRPC over HTTP/2: serves a handler table on any number of addresses.
 
-`GrpcServer` accepts connections and creates a `UnaryCall`, `BatchedCall` or `StreamCall` for each request. Only the
-last needs a task. The handlers of the others run in the callback that received the last byte of a request, and the
+`GrpcServer` accepts connections and creates a `UnaryCall`, `BatchedCall` or `StreamCall` for each request. Only
+`StreamCall` needs a task. The other handlers run in the callback that received the last byte of a request, and the
 response is sent from the callback that produced it.
 
 Handlers may return work that is not finished yet: a scheduler job, work that starts after other work (`after`), or a
@@ -55,7 +55,7 @@ class GrpcServer:
 
     Attributes:
         keepalive: Connection limits and keepalive settings.
-        holding: gRPC connections get no response until `release`, so that their clients choose another member.
+        holding: While true, gRPC connections get no response until `release`, so that clients choose another member.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class GrpcServer:
         self._table = table
         handler_failed = partial(report_failure, table, on_error)
         self._verify_addresses = verify_addresses
-        self._rejection = f"rejected connection on {callers} endpoint"  # etcd's text
+        self._rejection = f"rejected connection on {callers} endpoint"  # matches etcd's message
         self._handlers: set[asyncio.Task[None]] = set()
         self._methods = {
             row.method.path: (
@@ -101,7 +101,7 @@ class GrpcServer:
         self._handshake_lock = asyncio.Lock()
         self._stopping = False
         self._certificates: Certificates | None = None
-        self._connections: dict[Connection | HttpConnection, None] = {}  # ordered, so that simulations repeat
+        self._connections: dict[Connection | HttpConnection, None] = {}  # ordered, for deterministic simulations
         self._no_connections = asyncio.Event()
         self._no_connections.set()
 
@@ -113,7 +113,7 @@ class GrpcServer:
     def listen(self, url: Url, certificates: Certificates | None = None, http_only: Handler | None = None) -> Url:
         """Bind an address and return it with the actual port. An https address requires `certificates`.
 
-        With `http_only`, the address does not accept gRPC, and that handler serves its requests.
+        With `http_only`, the address does not accept gRPC, and that handler serves all requests.
 
         Raises:
             ListenError: The address is in use, or does not belong to this machine.
@@ -260,7 +260,7 @@ class GrpcServer:
     def switch_protocol(self, connection: Connection, received: bytes) -> None:
         """Fall back to HTTP/1.1."""
         if self._http is None:
-            connection.transport.close()  # the client could not read an error
+            connection.transport.close()  # the client would not be able to read an error
             return
         http = HttpConnection(self, self._http)
         connection.transport.set_protocol(http)

@@ -65,7 +65,7 @@ class Row:
         always_served: Also available during startup and shutdown.
         served_by_learner: Returns whether a learner serves a request. By default it serves none.
         batched: The handler is a batched handler.
-        metrics: counters.
+        metrics: The method's counters.
     """
 
     method: Method
@@ -125,7 +125,7 @@ class Table:
         self.slow_seconds = slow_seconds
         self.serving = True
         self.client_versions: defaultdict[str, int] = defaultdict(int)
-        self._streams: dict[Context, None] = {}  # ordered, so that simulations repeat
+        self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
     def __iter__(self) -> Iterator[Row]:
         return iter(self.rows.values())
@@ -212,9 +212,9 @@ class Table:
         """
         if not self.serving and not row.always_served:
             # Unary calls do not get STOPPED, since etcd also returns it for requests that may have been executed. This
-            # one definitely was not, so after NO_LEADER the client can safely send it to another member. Streams get
-            # STOPPED, because etcd's Go client, which `etcd grpc-proxy` uses too, permanently closes a watch after
-            # NO_LEADER.
+            # request was definitely not executed, so after NO_LEADER the client can safely send it to another member.
+            # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` also uses, permanently closes a
+            # watch after NO_LEADER.
             raise Refused(statuses.NO_LEADER if row.method.kind is Kind.UNARY else statuses.STOPPED)
         if self.learner() and not row.served_by_learner(request):
             raise Refused(statuses.NOT_SUPPORTED_FOR_LEARNER)

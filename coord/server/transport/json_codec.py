@@ -84,7 +84,7 @@ def _to_message(kind: Any, value: Any) -> Any:
     try:
         _check(kind.DESCRIPTOR, value)
         return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
-    except (json_format.ParseError, RecursionError, SystemError) as error:  # the last for a name like "\ud800"
+    except (json_format.ParseError, RecursionError, SystemError) as error:  # SystemError: a name like "\ud800"
         raise Refused(Status(statuses.INVALID_ARGUMENT, str(error))) from None
 
 

@@ -91,7 +91,7 @@ def _certificate(key: Any, issuer: Any, hosts: Sequence[str], years: int) -> Any
     now = datetime.now(UTC)
     builder = x509.CertificateBuilder(name(issuer), name(key), key.public_key(), x509.random_serial_number())
     return (
-        builder.not_valid_before(now - timedelta(hours=1))  # clocks differ
+        builder.not_valid_before(now - timedelta(hours=1))  # allow for clock skew
         .not_valid_after(now + years * timedelta(days=365))
         .add_extension(x509.BasicConstraints(ca=key is issuer, path_length=None), critical=True)
         .add_extension(x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False)

@@ -33,7 +33,7 @@ from coord.server.watch.stream import Watcher, WatchQuota, WatchStream
 _EVENTS_PER_UNIT: Final = 32
 _FLUSHED_BYTES: Final = 1 << 16
 _WRITE_UNITS: Final = 5
-"""Each stream that gets events is written to after the step."""
+"""The cost of a write: each stream that receives events is written to after the step."""
 
 
 class WatchHub:
@@ -148,7 +148,7 @@ class WatchHub:
         if not is_compacted:
             with store.pinned():
                 yield from read_backlog(store, watcher, budget)
-            if watcher not in self.lagging:  # cancelled meanwhile
+            if watcher not in self.lagging:  # cancelled in the meantime
                 return
         is_current = watcher.next_revision > store.revision
         has_grown = watcher.batch_bytes > size_before

@@ -107,7 +107,7 @@ class WatchStream:
     """A client stream's watchers and response queue. Created by `WatchHub.open`.
 
     This is a sans-I/O state machine, and requests are method calls. `pop` returns the encoded responses in order, and
-    `wake` is called when one is available. With an `output`, `flush` sends all of them at once if the client keeps up.
+    `wake` is called when one is available. With an `output`, `flush` sends them all together if the client keeps up.
     Events that do not fit in the queue are read from the store later.
 
     Source: etcd server/etcdserver/api/v3rpc/watch.go, server/storage/mvcc/watcher.go.
@@ -124,7 +124,7 @@ class WatchStream:
         # The header fields and events of each response. `pop` joins them, so that waiting streams can share the encoded
         # events.
         self.queue: deque[tuple[bytes, list[bytes]]] = deque()
-        self._bytes = 0  # in the queue
+        self._bytes = 0  # bytes in the queue
         self._sending_bytes = 0  # size of the last response returned by `pop`
         self._next_id = 0
 

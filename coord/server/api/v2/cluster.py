@@ -51,7 +51,7 @@ class MembersApi:
         await exchange.respond(200, ", ".join(urls), [("Content-Type", "text/plain; charset=utf-8")])
 
     async def handle(self, exchange: Exchange) -> None:
-        """List, add, update or reupdate members.
+        """List, add, update or remove members.
 
         Raises:
             HttpError: If the request is invalid or the change is rejected.

@@ -110,7 +110,7 @@ class KeysApi:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A command, whose action is "get" for a read, and the options that do not go into the log."""
+    """A parsed command (action "get" for a read) and the options that are not written to the log."""
 
     command: V2Command
     wait: bool

@@ -12,7 +12,7 @@ from coord.server.storage.backend import Backend, Bucket
 
 HISTORY_EVENTS: Final = 1000
 HISTORY_BYTES: Final = 64 << 20
-"""Users cannot compact the history, so a thousand large events would fill the quota permanently."""
+"""Users cannot compact the history, so without this limit, large events could fill the quota permanently."""
 
 
 @dataclass(eq=False, slots=True)

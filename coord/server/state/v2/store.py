@@ -46,7 +46,7 @@ class V2Store:
         self.counts: Counter[tuple[str, bool]] = Counter()
         self._backend = backend
         self._directories: dict[str, dict[str, V2Node]] = {"": {}}
-        self._expirations = SortedList()  # of (expiration, key)
+        self._expirations = SortedList()  # (expiration, key) pairs
         self._preserved: dict[str, dict[str, V2Node]] | None = None
         self._deleting = False
         self._actions: dict[str, Callable[[V2Command], V2Event]] = {

@@ -165,7 +165,7 @@ class LogReader:
         return frame
 
     def _check_end(self, data: bytes, segment: Segment, salt: int, last: bool) -> None:
-        """Check that the last intact frame is followed by nothing but a torn write, if anything."""
+        """Check that the last intact frame is followed by at most a torn write."""
         position = self._offset = self._tail.position
         rest = len(data[position:].rstrip(b"\0"))
         if rest == 0:

@@ -2,7 +2,7 @@
 
 `Connection` is an asyncio protocol. It passes incoming data to a `FrameReader`, which parses the frames and opens a
 `Stream` for each request. A `FrameWriter` sends the responses within the client's flow-control windows. A
-`KeepaliveMonitor` closes connections whose clients are gone or ping too often.
+`KeepaliveMonitor` closes connections whose clients are unresponsive or ping too often.
 
 No client can block the event loop or exhaust memory: each connection is served in slices of a few milliseconds, and
 requests from a client that does not read its responses are deferred.
@@ -245,7 +245,7 @@ class Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Send GOAWAY, finish the requests that the client sent before receiving it, and close."""
         if self._closed:
-            return  # it waits for the client to read the last bytes
+            return  # already waiting for the client to read the last bytes
         self._draining = True
         if not self._preface_received:
             self.transport.close()
@@ -268,7 +268,7 @@ class Connection(asyncio.Protocol):
         self._closed = True
         self._cancel_streams()
         self.writer.close()
-        if self.transport.can_write_eof():  # not with TLS
+        if self.transport.can_write_eof():  # TLS cannot half-close
             self.transport.write_eof()
         self._set_reading(True)  # otherwise the loop would not notice the client closing
         self._monitor.abort_when_flushed(self.transport.get_write_buffer_size)

@@ -1,4 +1,4 @@
-"""Closes connections whose clients are gone or ping too often."""
+"""Closes connections whose clients are unresponsive or ping too often."""
 
 import asyncio
 import math
@@ -37,7 +37,7 @@ _MIN_PING_INTERVAL_WITHOUT_STREAM_S = 7200.0
 
 
 class KeepaliveMonitor:
-    """Monitors one client with a single timer: counts its pings, and aborts the connection if it is gone.
+    """Monitors one client with a single timer: counts its pings and aborts the connection if it is unresponsive.
 
     Attributes:
         last_activity: The loop time of the client's last activity.
@@ -50,7 +50,7 @@ class KeepaliveMonitor:
         ping: Callable[[], None],
         abort: Callable[[], None],
     ) -> None:
-        """`ping` sends a ping to the client, `abort` closes the connection immediately."""
+        """`ping` sends a ping to the client; `abort` closes the connection immediately."""
         self._loop = loop
         self._policy = policy
         self._ping = ping

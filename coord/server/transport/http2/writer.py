@@ -11,7 +11,7 @@ _BACKLOG_BYTES = 16 << 20
 _BACKLOG_RESPONSES = 10_000
 
 _IMMEDIATE_BYTES = 1 << 16
-"""Larger messages of a stream take turns with those of other streams."""
+"""Larger messages are interleaved with those of other streams."""
 
 _SEND_BYTES = 1 << 20
 _SEND_FRAMES = 500
