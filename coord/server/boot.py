@@ -93,7 +93,7 @@ def open_member(
     environment = environment or Environment()
     if memory:
         if config.listen_peer_urls or len(config.members()) > 1:
-            raise BootRefused("a member of a cluster needs a data directory: it must not forget its votes and entries")
+            raise BootRefused("a cluster member needs a data directory to persist its votes and log entries")
         identity = initial_identity(config)
         return _assemble(
             config, loop, environment, Recovered(Metadata(identity.cluster_id, identity.member_id)), None, end
@@ -123,8 +123,8 @@ def _open_on_disk(
 ) -> Member:
     if Path(config.directory, "member", "snap", "db").exists():
         raise BootRefused(
-            f"{config.directory} is a data directory of etcd, which coord cannot use. "
-            "Save the data with `etcdctl snapshot save`, and make a new directory with `coord snapshot restore`."
+            f"{config.directory} is an etcd data directory, which coord cannot use. "
+            "Save the data with `etcdctl snapshot save`, and create a new directory with `coord snapshot restore`."
         )
     files = environment.files
     directory = DataDir(files, Path(config.directory))

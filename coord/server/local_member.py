@@ -217,7 +217,7 @@ class Member:
             Refused: If this member stops, its disk is full and the snapshot does not list `member` yet, or `member` is
                 too old for the snapshot.
         """
-        invariant(self._disk is not None, "only a member with a data directory can have others")
+        invariant(self._disk is not None, "only a member with a data directory can have peers")
         assert self._disk is not None
         # A learner that received a snapshot predating its addition would consider itself a voter.
         await self._disk.flusher.flush_all()

@@ -86,7 +86,7 @@ class Passwords:
         """Return whether a password is correct. `peer` is the client's address, including the port."""
         cost = _cost_of(hashed)
         if cost > self._cost_max:  # from a restored snapshot or an older version
-            _log.warning("refusing a login: the password hash costs more than --bcrypt-cost allows", cost=cost)
+            _log.warning("rejecting a login: the password hash's cost is too high for --bcrypt-cost", cost=cost)
         if not 0 < cost <= self._cost_max:
             return False
         async with self._turns.setdefault(peer, asyncio.Lock()):
@@ -147,7 +147,7 @@ class JsonWebTokens:
             import jwt
             from jwt.algorithms import get_default_algorithms
         except ImportError:
-            raise ConfigError("--auth-token=jwt needs the packages PyJWT and cryptography") from None
+            raise ConfigError("--auth-token=jwt requires the PyJWT and cryptography packages") from None
         self._jwt = jwt
         given = {name: value for name, _, value in (option.partition("=") for option in options.split(",")[1:])}
         self._method = given.get("sign-method", "none")

@@ -319,7 +319,7 @@ class ServerConfig:
         if sources > 1:
             raise ConfigError(f"multiple discovery or bootstrap flags are set. Choose one of {choices}")
         if self.is_proxy and not sources and not os.path.exists(self.proxy_file):
-            raise ConfigError(f"a proxy must find its cluster. Choose one of {choices}")
+            raise ConfigError(f"a proxy needs a bootstrap flag. Choose one of {choices}")
         if not self.is_proxy and not discovery.enabled:
             self._validate_cluster()
 

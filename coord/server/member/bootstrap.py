@@ -150,7 +150,7 @@ def create_log(
     if index:
         raise BootRefused(
             f"the database holds log entry {index}, but there is no log in {path}. "
-            "Put the log back (was it on another disk, --wal-dir?) or restore from a snapshot."
+            "Restore the log (check --wal-dir if it was on another disk) or restore from a snapshot."
         )
     # An earlier start with other settings may have failed after this point.
     for stored, _ in list(backend.scan(Bucket.MEMBERS)):

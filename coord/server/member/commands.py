@@ -119,7 +119,7 @@ def too_large(data: bytes, request_id: int, limit: int) -> bool:
 def etcd_size(envelope: Envelope, request_id: int) -> int:
     """Return the size of etcd's InternalRaftRequest for the same request."""
     field = envelope.WhichOneof("body")
-    invariant(field is not None, "an envelope without a body")
+    invariant(field is not None, "the envelope has no body")
     body: int = getattr(envelope, str(field)).ByteSize()
     header = 1 + _varint(request_id)
     if envelope.user:

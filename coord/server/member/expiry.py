@@ -78,7 +78,7 @@ class LeaseExpiry:
                 revocation = LeaseRevokeRequest(ID=lease_id)
                 pending = self._propose(user=ROOT, lease_revoke=revocation, only_in_term=self._term())
             except Refused as refused:
-                _log.warning("could not propose to revoke an expired lease", lease=f"{lease_id:x}", why=str(refused))
+                _log.warning("could not propose revoking an expired lease", lease=f"{lease_id:x}", why=str(refused))
                 self._queue.clear()
                 return
             self._in_flight.add(lease_id)

@@ -63,7 +63,7 @@ async def _join(config: ServerConfig, environment: Environment) -> RunningCluste
         CertificateError: A certificate or key file cannot be used.
     """
     urls, dialer = _other_urls(config), environment.dialer(Certificates(config.peer_security))
-    failure = BootRefused(f"there is no log here, and no cluster member responds: tried {', '.join(urls)}")
+    failure = BootRefused(f"no local log exists and no cluster member responds; tried {', '.join(urls)}")
     logged = set[str]()
     deadline = environment.monotonic() + JOIN_SECONDS
     while urls:
@@ -150,9 +150,9 @@ def _check_new(member: Member) -> None:
     # the outset.
     if member.clientURLs:
         raise BootRefused(
-            f"member {member.ID:x} at {', '.join(member.peerURLs)} was started before; its data directory is gone, or "
-            "its log (--wal-dir). Restore it, or remove the member from the cluster and add it again: a member must "
-            "not forget its votes and the entries that it acknowledged"
+            f"member {member.ID:x} at {', '.join(member.peerURLs)} was started before; its data directory or log "
+            "(--wal-dir) is missing. Restore it, or remove the member from the cluster and add it again: a member must "
+            "not lose its votes or the entries that it acknowledged"
         )
 
 

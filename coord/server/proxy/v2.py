@@ -151,7 +151,7 @@ class Cluster:
                 continue
             if self._id in (0, found.cluster_id):
                 return found
-            problems.append(f"{url} belongs to another cluster than the one in {self._config.proxy_file}")
+            problems.append(f"{url} belongs to a different cluster than the one in {self._config.proxy_file}")
         raise NotYet("; ".join(sorted(problems)))
 
     async def follow_health(self) -> None:

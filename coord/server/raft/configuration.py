@@ -53,7 +53,7 @@ class ConfChange:
         except (struct.error, ValueError) as error:
             raise ChangeRefused(f"not a configuration change: {error}") from error
         if header != _HEADER:
-            raise ChangeRefused(f"a configuration change has the unknown version {header.hex()}")
+            raise ChangeRefused(f"configuration change has unknown version {header.hex()}")
         return change
 
 

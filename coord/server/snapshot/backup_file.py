@@ -118,7 +118,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
         DamagedFile: If the records are invalid.
     """
     if not {b"key", b"meta"} <= set(database.buckets):
-        raise bbolt.DamagedFile("this is not a snapshot of etcd")
+        raise bbolt.DamagedFile("this is not an etcd snapshot")
     copied = {bucket.value.encode(): bucket for bucket in COPIED}
     rest = MemoryBackend()  # everything except the keys, which may not fit in memory
     for name in database.buckets:

@@ -171,7 +171,7 @@ class Database:
         # look like a meta page.
         first = self._meta(0)
         if first is None:
-            raise DamagedFile("this is not a snapshot of etcd")
+            raise DamagedFile("this is not an etcd snapshot")
         second = self._meta(first[1])
         if second is None or second[1] != first[1]:
             raise DamagedFile("page 1 of the snapshot is damaged or missing")

@@ -52,7 +52,7 @@ class DataDir:
         lock = self._files.lock(path)
         if lock is None:
             owner = _describe_owner(path)
-            raise DataDirLocked(f"{path.parent} is in use by another server{owner}; each needs a directory of its own")
+            raise DataDirLocked(f"{path.parent} is in use by another server{owner}; each needs its own directory")
         return lock
 
     def close(self) -> None:

@@ -107,7 +107,7 @@ def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
             again.peer_url, again.endpoint = members[2].peer_url, members[2].endpoint
             again.start(wait=False)
             until(lambda: not again.running, "the refused member to stop", 30)
-            assert "was started before; its data directory is gone" in again.log()
+            assert "was started before; its data directory or log" in again.log()
 
 
 @pytest.mark.slow

@@ -162,7 +162,7 @@ def test_mistakes_are_reported_and_take_no_place_in_the_cluster(four):
         ("--discovery-token=t", "both --discovery-token and --discovery-endpoints"),
         ("--discovery-srv=example.com --initial-cluster=a=http://a:1", "multiple discovery or bootstrap flags"),
         ("--discovery-srv=example.com", "requires --initial-advertise-peer-urls"),
-        ("--proxy=on", "a proxy must find its cluster"),
+        ("--proxy=on", "a proxy needs a bootstrap flag"),
     ],
 )
 def test_invalid_settings(flags, message):

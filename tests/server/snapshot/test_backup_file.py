@@ -58,7 +58,7 @@ def test_what_is_damaged_or_in_the_way_is_refused(tmp_path: Path) -> None:
     for data, message in (
         (saved.replace(b"clusterVersion", b"clusterVersiom"), "expected sha256"),
         (saved[:-32], "snapshot missing hash but --skip-hash-check=false"),
-        (b"", "not a snapshot of etcd"),
+        (b"", "not an etcd snapshot"),
     ):
         file.write_bytes(data)
         with pytest.raises(BackupRefused, match=message):

@@ -92,7 +92,7 @@ def test_marks_and_what_they_cover_never_go_back(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.save_mark(SnapshotMetadata(4, 1))
-    with pytest.raises(InvariantBroken, match="the mark went back"):
+    with pytest.raises(InvariantBroken, match="the mark regressed"):
         wal.save_mark(SnapshotMetadata(3, 1))
     with pytest.raises(InvariantBroken, match="entries below the mark"):
         wal.write(Wal.encode(None, [entry(4)]))

@@ -189,7 +189,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 500)]))
     wal.close()
     path.write_bytes(older)
-    with pytest.raises(WalCorrupted, match="does not continue"):
+    with pytest.raises(WalCorrupted, match="does not follow"):
         open_log(RealFiles(), tmp_path)
 
 
@@ -221,7 +221,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
         wal.close()
         histories.append(path.read_bytes())
     path.write_bytes(histories[0][:middle] + histories[1][middle:])
-    with pytest.raises(WalCorrupted, match="does not continue the one before"):
+    with pytest.raises(WalCorrupted, match="does not follow the previous one"):
         open_log(RealFiles(), tmp_path)
 
 

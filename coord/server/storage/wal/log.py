@@ -239,7 +239,7 @@ class Wal:
     def _check_order(self, batch: WriteBatch) -> tuple[SnapshotMetadata, int]:
         """Return the mark and last index after `batch`, which must be contiguous with the log."""
         mark, last = batch.mark or self._mark, self._last_index
-        invariant(mark.index >= self._mark.index, "the mark went back", mark=mark.index, before=self._mark.index)
+        invariant(mark.index >= self._mark.index, "the mark regressed", mark=mark.index, before=self._mark.index)
         last = max(last, mark.index)
         if batch.first_index:
             invariant(batch.first_index <= last + 1, "entries leave a gap", first=batch.first_index, last=last)

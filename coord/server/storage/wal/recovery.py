@@ -97,7 +97,7 @@ class LogReader:
             raise self._corrupted("this file belongs to another log")
         self._metadata = metadata
         if not first and opening.previous != self._tail.last_crc:
-            raise self._corrupted("this file does not continue the one before it")
+            raise self._corrupted("this file does not follow the previous one")
         self._tail = Tail(size=len(data))
         frame: Frame | None = opening
         while frame is not None:
@@ -161,7 +161,7 @@ class LogReader:
             return None
         if frame.previous != self._tail.last_crc:
             self._offset = frame.offset
-            raise self._corrupted("a frame does not continue the one before it")
+            raise self._corrupted("a frame does not follow the previous one")
         return frame
 
     def _check_end(self, data: bytes, segment: Segment, salt: int, last: bool) -> None:
