@@ -91,7 +91,7 @@ def test_half_of_an_entry_never_reaches_the_database(tmp_path: Path) -> None:
         member = await started(config(tmp_path))
         for text in (b"x", b"y"):
             await put(member, b"k", text)
-        with member.state.store.pinned():  # the compaction waits for a read, slice after slice
+        with member.state.store.pinned():  # every compaction slice waits for this read
             await member.replica.propose(compaction=CompactionRequest(revision=member.state.revision))
             await break_between_two_writes(member)
         await member.stop()

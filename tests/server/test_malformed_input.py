@@ -123,7 +123,7 @@ def test_json_requests(body: bytes) -> None:
 
 @given(some.sampled_from(list(gateway.URLS.values())), some.data())
 def test_json_requests_of_every_method(method: methods.Method, data: some.DataObject) -> None:
-    """Also through the stream parser."""
+    """This also applies to the stream parser."""
     fields = some.sampled_from([field.name for field in method.request.DESCRIPTOR.fields] or ["none"])
     text = json.dumps(data.draw(some.dictionaries(fields, JSON, max_size=3)))
     with suppress(Refused):
@@ -167,7 +167,7 @@ FLAG_NAMES = some.sampled_from(sorted(FLAGS))
 @given(some.dictionaries(FLAG_NAMES, SETTINGS | some.text(some.characters(codec="utf-8", exclude_characters="\0"))))
 @example(texts={"data-dir": "x" * 300})
 @example(texts={"auto-compaction-retention": "1" * 400})
-@example(texts={"corrupt-check-time": "1" * 4000})  # took minutes
+@example(texts={"corrupt-check-time": "1" * 4000})  # used to take minutes
 def test_flags_and_variables(texts: dict[str, str]) -> None:
     with suppress(flags.FlagError, ConfigError):
         flags.build(flags.split([f"--{name}={text}" for name, text in texts.items()])[0])

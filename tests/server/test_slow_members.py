@@ -98,7 +98,7 @@ def test_forwarded_writes_are_limited(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_forwarded_writes_do_not_use_the_leaders_reserved_disk_space(tmp_path: Path) -> None:
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
-        leader.member._stop_timers()  # or the alarm would stop the write as well
+        leader.member._stop_timers()  # otherwise the alarm would also stop the write
         with patch.object(leader.member.replica, "_log_writer", wraps=leader.member._log_writer) as log_writer:
             type(log_writer).low_space = PropertyMock(return_value=True)
             log_writer.room, log_writer.batch_bytes = 0, 1 << 20

@@ -67,7 +67,7 @@ async def put(server: Server) -> None:
 
 
 async def crash(server: Server) -> None:
-    """Close what the kernel closes when a process dies."""
+    """Close the resources that the kernel closes when a process dies."""
     assert server._peers is not None
     await asyncio.gather(server.member.network.stop(), server._peers.stop(0))
 

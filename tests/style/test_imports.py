@@ -1,4 +1,4 @@
-"""What is imported when. import-linter checks the layers; see pyproject.toml."""
+"""Import-time behavior. import-linter checks the layers; see pyproject.toml."""
 
 import ast
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from tests.style.sources import ROOT, imported, python_files, report
 
 HEAVY = (
-    "grpc",  # a third of the time that importing coord took
+    "grpc",  # accounted for a third of coord's import time
     "coord.server",
     "coord.testing",
     "coord.cli",

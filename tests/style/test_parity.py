@@ -10,7 +10,7 @@ from typing import Any
 from tests.style.sources import library, report
 
 SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox", "AsyncOrderedCalls"}
-"""Internal classes, which differ because an event loop and a thread do."""
+"""Internal classes, which differ because event loops and threads work differently."""
 
 RENAMED = {"__enter__": "__aenter__", "__exit__": "__aexit__", "__iter__": "__aiter__", "__next__": "__anext__"}
 
@@ -70,7 +70,7 @@ def drift(blocking: type, asynchronous: type) -> list[str]:
     one, other = surface(blocking), surface(asynchronous)
     pair = f"{blocking.__name__} / {asynchronous.__name__}"
     offences = [f"{pair}: only one has {name}" for name in sorted(set(one) ^ set(other))]
-    for name in sorted(set(one) & set(other) - {"__enter__"}):  # which takes nothing
+    for name in sorted(set(one) & set(other) - {"__enter__"}):  # it takes no arguments
         if parameters(one[name]) != parameters(other[name]):
             offences.append(f"{pair}: {name} differs: {parameters(one[name])} and {parameters(other[name])}")
     return offences

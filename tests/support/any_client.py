@@ -1,4 +1,4 @@
-"""The blocking and the asyncio client behind one object, so that a test is written once.
+"""Wraps the blocking and asyncio clients in one interface, so that each test is written once.
 
 f.do(f.client.put("k", "v"))  # runs the coroutine of the asyncio client, passes the blocking result on
 """

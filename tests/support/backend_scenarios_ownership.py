@@ -32,7 +32,7 @@ async def gone(bench: Bench, key: bytes) -> None:
 
 
 class Guard:
-    """Something that can own a ticket."""
+    """An object that can own a ticket."""
 
 
 # --- sessions

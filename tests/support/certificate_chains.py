@@ -56,7 +56,7 @@ class Cert:
         return self
 
     def with_sha1(self) -> Cert:
-        """Sign it again; cryptography refuses to use SHA-1."""
+        """Re-sign the certificate, because cryptography refuses to use SHA-1."""
         signing = ("-sha1", "-CA", self.issuer.file, "-CAkey", self.issuer.key_file, "-set_serial", "7")
         request = ("req", "-new", "-key", self.key_file, "-subj", f"/CN={ALLOWED_CN}", "-config", os.devnull)
         hosts = ("-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost")
@@ -64,7 +64,7 @@ class Cert:
         return self
 
     def context(self, protocol: Any) -> ssl.SSLContext:
-        """A context that presents it, however weak it is, and verifies nothing."""
+        """A context that presents this certificate, however weak, and verifies nothing."""
         context = ssl.SSLContext(protocol)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
@@ -74,7 +74,7 @@ class Cert:
 
 
 class Row(NamedTuple):
-    """A chain, and the roles in which it is accepted: "c" as a client's, "s" as a server's."""
+    """A chain, and the roles in which it is accepted: "c" for client, "s" for server."""
 
     cert: Cert
     coord: str

@@ -44,7 +44,7 @@ def kind_of(item: pytest.Item) -> str:
 
 @functools.cache
 def is_about_recipes(path: Path) -> bool:
-    """Whether a module's tests use coord as its users do."""
+    """Whether a module's tests use only the public API."""
     return _AS_USERS.search(path.read_text()) is not None
 
 

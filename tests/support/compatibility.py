@@ -111,7 +111,7 @@ _OWN = {"backup-dir", "backup-interval", "backup-keep", "idle-stop", "ready-fd",
 
 
 def document() -> str:
-    """The whole page."""
+    """Return the complete page."""
     return _TEXT.format(
         calls="\n".join(_calls()),
         paths="\n".join(_paths()),

@@ -201,7 +201,7 @@ class DirectBackend(BackendBase):
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
         self._begin("time to live", deadline)
-        for client in self.place.clients:  # the caller wants to see whether other clients renew their leases
+        for client in self.place.clients:  # the caller checks whether other clients renew their leases
             client.keep()
         self.place.server.expire()
         return self.place.server.time_to_live(lease)

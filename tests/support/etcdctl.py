@@ -65,7 +65,7 @@ class Running:
 
 
 class Etcdctl:
-    """One etcdctl.
+    """An etcdctl binary and its endpoints.
 
     Attributes:
         path: Path of the binary.

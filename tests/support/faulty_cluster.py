@@ -110,7 +110,7 @@ class FaultyCluster(ServerProcess):
         self._closing.set()
         self._on.set()
         if self._injector is not None:
-            self._injector.join()  # the members that it started are gone with it
+            self._injector.join()  # the members that it started exit with it
         for member in self.members:
             member.close()
         shutil.rmtree(self.home, ignore_errors=True)

@@ -262,7 +262,7 @@ class LossyFiles:
 
     @contextmanager
     def locked(self) -> Iterator[frozenset[str]]:
-        """Hold the lock of the state. Yields the syncs to skip."""
+        """Hold the state lock. Yields the syncs to skip."""
         with self._lock:
             if self._crashed:
                 raise InvariantBroken("these files crashed; use what crash() returned")

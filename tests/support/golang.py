@@ -1,8 +1,8 @@
 """Go programs that tests run: releases of etcd, etcdctl, etcd's tests, and `gopeer`, which uses etcd's own client.
 
 Each folder of `tests/etcd` is a Go module that pins one release. A program is built into `.etcd/` when it is first
-needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins an API
-server of Kubernetes, which takes minutes to build; only `make kubernetes` needs it.
+needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins a Kubernetes
+API server, which takes minutes to build; only `make kubernetes` needs it.
 
     python -m tests.support.golang 3.7 3.6      # builds these releases now
 """
@@ -49,7 +49,7 @@ def program(name: str, release: str = NEWEST) -> Path:
     return path
 
 
-@functools.cache  # a build that failed would fail again, and may take long to do so
+@functools.cache  # a failed build would fail again, possibly after a long time
 def _built(name: str, release: str) -> tuple[Path, str]:
     module, path = MODULES / release, BUILT / release / name
     path.parent.mkdir(parents=True, exist_ok=True)

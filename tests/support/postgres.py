@@ -16,7 +16,7 @@ import psycopg
 from tests.support.servers import Port, ServerMissing
 from tests.support.waiting import until
 
-# Return setpriv options, because the server refuses to run as root.
+# Options for setpriv, because the server refuses to run as root.
 AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.getuid() == 0 else []
 
 

@@ -5,8 +5,8 @@
         server.kill()              # SIGKILL
         server.start()             # again, same data directory and port
 
-etcd 3.5 and newer are built with Go (`tests/support/golang.py`), 3.4 is Debian's. A server that is missing raises
-`ServerMissing`; the fixtures of `tests/conftest.py` skip the test then, or fail it in CI.
+etcd 3.5 and newer are built with Go (`tests/support/golang.py`); 3.4 comes from Debian. A missing server raises
+`ServerMissing`, and the fixtures in `tests/conftest.py` then skip the test, or fail it in CI.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ ETCD = "etcd"  # the latest available release: 3.7, or Debian's 3.4 without Go
 CLUSTER = "cluster"  # bundled members, only on request; see tests/support/faulty_cluster.py
 ROOT = Path(__file__).resolve().parents[2]
 
-# Below the kernel's default ephemeral range (32768-60999): no outgoing connection can take a port between its choice
-# and the server's bind, nor while a killed server is down.
+# Below the kernel's default ephemeral range (32768-60999), so that no outgoing connection can take a port before the
+# server binds it or while a killed server is down.
 _PORTS = range(20000, 32000)
 _READY_SECONDS = 30.0
 _STOP_SECONDS = 20.0
@@ -95,7 +95,7 @@ def _etcd34() -> str:
 
 
 class Port:
-    """A TCP port of 127.0.0.1 that no other test process takes while this object is open."""
+    """A TCP port on 127.0.0.1 that is reserved against other test processes while this object is open."""
 
     def __init__(self) -> None:
         directory = Path(tempfile.gettempdir()) / f"coord-test-ports-{user_name()}"
@@ -333,7 +333,7 @@ class LastingThread(threading.Thread):
 def _die_with_parent() -> list[str]:
     """No server outlives a killed test run.
 
-    The kernel sends the signal when the *thread* that spawned the server ends.
+    The kernel sends the signal when the *thread* that spawned the server exits.
     """
     setpriv = shutil.which("setpriv")
     spawning = threading.current_thread()

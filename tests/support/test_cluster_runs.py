@@ -1,4 +1,4 @@
-"""Runs of the conformance tests on a failing cluster: which tests take part, and which failures are excused."""
+"""Conformance runs on a failing cluster: which tests are selected, and which failures are tolerated."""
 
 from __future__ import annotations
 

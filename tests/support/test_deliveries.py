@@ -1,4 +1,4 @@
-"""The checks of watches and leases in the load tests detect violations."""
+"""The watch and lease checks of the load tests detect violations."""
 
 from __future__ import annotations
 

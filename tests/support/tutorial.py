@@ -1,4 +1,4 @@
-"""Follows the tutorial as a reader does: saves its files, runs its commands, and waits for the output that it shows."""
+"""Follows the tutorial like a reader: saves its files, runs its commands, and waits for the documented output."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Terminal:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # background jobs ignore it
+                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # background jobs ignore SIGINT
             )
 
     def finish(self, number: int | None = None) -> None:

@@ -48,7 +48,7 @@ def answered(work: Callable[[], T]) -> T:
 
 
 def in_thread(work: Callable[[], Any]) -> Callable[[], Any]:
-    """Start `work` in a thread, and return a function that waits for its result."""
+    """Start `work` in a thread and return a function that waits for its result."""
     outcome: list[Any] = []
     errors: list[BaseException] = []
 

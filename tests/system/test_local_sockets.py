@@ -1,4 +1,4 @@
-"""The stand-in for Unix sockets on Windows keeps other users out. It is plain TCP, so these tests run everywhere."""
+"""The Windows substitute for Unix sockets rejects other users. It is plain TCP, so these tests run everywhere."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ def test_a_login_on_another_member_is_waited_for(monkeypatch: pytest.MonkeyPatch
         authenticator = Authenticator(bench.replica, None, certificates=False)
         waiting = authenticator.authorize(ctx, bench.table.rows[methods.KV_PUT.path], None)
         assert waiting is not None
-        locking = asyncio.create_task(authenticator.identify_first(ctx))  # for the lock service
+        locking = asyncio.create_task(authenticator.identify_first(ctx))  # as the lock service does
         await asyncio.sleep(0)
         bench.state.auth.logins.add("new.1", "root")  # the login's log entry arrives
         barrier.resolve(None)

@@ -63,7 +63,7 @@ def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, tok
     async def scenario(bench: Bench) -> None:
         await prepare(bench)
         proposed, costly = bench.replica.commit, Mock(return_value=False)
-        bench.replica.admission.over_quota = costly  # it raises the alarm
+        bench.replica.admission.over_quota = costly  # this check raises the alarm
         monkeypatch.setattr("coord.server.api.kv.check_txn", costly)
         keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
         for method, fields in (*WRITES, *keyless):

@@ -226,7 +226,7 @@ def valid_in_any_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def scheduled_only_once(patch: pytest.MonkeyPatch) -> None:
-    """#13491, too: a lease was scheduled when it was granted, but not again after its first checkpoint."""
+    """Also #13491: a lease was scheduled when it was granted, but not again after its first checkpoint."""
     due = CheckpointSchedule.due
 
     def first(self: CheckpointSchedule, leases: dict[int, Lease], now: float, limit: int) -> list[tuple[int, int]]:

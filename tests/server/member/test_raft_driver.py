@@ -167,7 +167,7 @@ def test_entries_are_kept_for_a_member_that_receives_a_snapshot() -> None:
     assert raft._log.first_index() == 6
     assert raft.has_log_after(5)
     assert not raft.has_log_after(4)
-    raft._core.tracker.progress[8].match = 7  # it is connected again and receives entries
+    raft._core.tracker.progress[8].match = 7  # it has reconnected and receives entries
     raft.snapshot_taken(SnapshotMetadata(12, 2, WITH_LEARNER))
     assert raft._log.first_index() == 8
     raft.release_log(8)

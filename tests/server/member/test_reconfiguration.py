@@ -94,7 +94,7 @@ def test_without_strict_all_changes_are_allowed(members: str, change: Change) ->
 
 
 def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
-    """Raft would refuse to apply this, which would crash the server, now and on every restart with the same log."""
+    """Raft would refuse to apply this, crashing the server immediately and on every restart with the same log."""
     members = Machine().sm.members
     for number in (1, 2, 3):
         members.put(Member(ID=number, isLearner=number == 3))

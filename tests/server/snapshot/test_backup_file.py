@@ -94,7 +94,7 @@ def test_a_cycle_of_branches_is_refused() -> None:
 
 @pytest.mark.parametrize("leaves", [1, 2, 100, 101, 102, 201])
 def test_no_branch_has_a_single_child(leaves: int) -> None:
-    """With one, bbolt would fail when the child's last key is deleted."""
+    """Otherwise bbolt would fail when the only child's last key is deleted."""
     pairs = [(b"%03d" % number, b"x" * 3000) for number in range(leaves)]
     pages = list(bbolt.tree_pages([(b"key", pairs)]))
     children = [int.from_bytes(page[10:12], "little") for page in pages if page[8] == 1]

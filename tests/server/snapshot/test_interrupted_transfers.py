@@ -88,7 +88,7 @@ class FakeNetwork:
 
 
 class BlockedStream:
-    """A stream on a broken connection: sending never returns, even after the call was ended."""
+    """A stream on a broken connection: sending never returns, even after the call was terminated."""
 
     def __init__(self) -> None:
         self.began = asyncio.Event()
@@ -109,7 +109,7 @@ class RecordingStream:
 
 
 def test_a_repeated_request_replaces_the_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Raft must not be told that the earlier transfer failed, or it would make the member fetch the state again."""
+    """Raft must not be notified that the earlier transfer failed, or it would make the member fetch the state again."""
     made = [(StateResponse(number=number), Position(number)) for number in (1, 2, 3)]
     monkeypatch.setattr(sending, "END_CALL_SECONDS", 0.0)
     monkeypatch.setattr(sending, "state_parts", lambda reader, after: iter(made[after.number :]))
@@ -194,7 +194,7 @@ def test_a_member_is_sent_nothing_until_it_has_installed_the_snapshot(
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
         await member.start()
         network, sent = member.network, list[Message]()
-        monkeypatch.setattr(network._peers, "send", sent.extend)  # the test plays the other member
+        monkeypatch.setattr(network._peers, "send", sent.extend)  # the test acts as the other member
         await member.replica.propose_change(added(BEHIND))
 
         async def responses_to(kind: Kind, **more: Any) -> list[Kind]:

@@ -75,7 +75,7 @@ class Machine:
         return self.apply(alarm=pb.AlarmRequest(action=action, memberID=member, alarm=kind))
 
     def range(self, key: bytes, range_end: bytes = b"", **options: Any) -> pb.RangeResponse:
-        """Run a range. The response must be the same whether run in one go or in steps."""
+        """Run a range. The response must be the same whether it runs in one step or several."""
         request = pb.RangeRequest(key=key, range_end=range_end, **options)
         check_range(request)
         unsliced = self.sm.range(request)

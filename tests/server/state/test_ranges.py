@@ -1,4 +1,4 @@
-"""Ranges with sorting, limits and filters, run in one go and in steps."""
+"""Ranges with sorting, limits and filters, run in one step and in several."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def machine():
 
 
 def naive(kvs: list[KeyValue], request: pb.RangeRequest) -> tuple[list[KeyValue], bool, int]:
-    """The behaviour of etcd's range.go in a few lines."""
+    """A minimal reimplementation of etcd's range.go."""
     count = len(kvs)
     if request.count_only:
         return [], False, count

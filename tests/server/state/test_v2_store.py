@@ -1,4 +1,4 @@
-"""What the comparison with etcd in tests/e2e cannot show: restarts, exact times, limits and alarms."""
+"""Cases that the comparison with etcd in tests/e2e cannot cover: restarts, exact times, limits and alarms."""
 
 from __future__ import annotations
 

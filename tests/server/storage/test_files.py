@@ -26,7 +26,7 @@ def files(request: pytest.FixtureRequest) -> Files:
 def test_a_released_directory_can_be_locked_while_a_forked_child_lives(tmp_path: Path) -> None:
     lock = RealFiles().lock(tmp_path / "data.lock")
     assert isinstance(lock, RealLock)
-    of_the_child = os.dup(lock._descriptor)  # what fork leaves in a child
+    of_the_child = os.dup(lock._descriptor)  # the state that fork leaves in a child
     lock.release()
     again = RealFiles().lock(tmp_path / "data.lock")
     os.close(of_the_child)

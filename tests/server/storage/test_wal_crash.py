@@ -234,7 +234,7 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
     start = len(path.read_bytes().rstrip(b"\0"))
     wal.write(Wal.encode(None, [entry(3, 1, b"x" * 10 * SECTOR)]))
     wal.close()
-    # Even the right salt must not help while the header says where the value ends.
+    # Even the correct salt must have no effect while the header specifies where the value ends.
     forged = b"".join(build_frame([], 6 * SECTOR, 0, 0, 0 if header_lost else wal.metadata.salt)[0])
     data = bytearray(path.read_bytes())
     data[6 * SECTOR : 6 * SECTOR + len(forged)] = forged

@@ -1,4 +1,4 @@
-"""TLS settings, certificate files, and the names that admit a member."""
+"""TLS settings, certificate files, and the names that authorize a member."""
 
 from __future__ import annotations
 

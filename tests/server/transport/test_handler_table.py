@@ -1,4 +1,4 @@
-"""The handler table: what it does before and after every handler."""
+"""The handler table: the steps that run before and after every handler."""
 
 from __future__ import annotations
 

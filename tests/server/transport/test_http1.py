@@ -205,7 +205,7 @@ def gateway(table: Table) -> Handler:
 def test_headers_become_metadata_and_a_deadline() -> None:
     def put(ctx: Context, request: Any) -> Pending[Any]:
         assert (ctx.metadata["authorization"], ctx.metadata["hasleader"]) == ("token", "true")
-        return Pending()  # never done
+        return Pending()  # never completes
 
     async def what(bench: Bench) -> None:
         headers = b"Authorization: token\r\nGrpc-Metadata-hasleader: true\r\nGrpc-Timeout: 20m"

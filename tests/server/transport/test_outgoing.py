@@ -1,4 +1,4 @@
-"""Outgoing connections: addresses that loop back to the caller, and who may use the TLS tunnel."""
+"""Outgoing connections: addresses that loop back to the caller, and access to the TLS tunnel."""
 
 from __future__ import annotations
 

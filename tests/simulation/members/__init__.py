@@ -1,4 +1,4 @@
-"""A deterministic simulator of whole members: ``python -m tests.simulation.members --schedules 2000``.
+"""A deterministic simulator of complete members: ``python -m tests.simulation.members --schedules 2000``.
 
 Each member is an unmodified `Server` with its Raft node, log, LMDB, leases, watches and HTTP/2. Only the event loop,
 sockets, threads and disk syncs are replaced. A single seed determines the whole run.

@@ -77,7 +77,7 @@ def check_turn(member: Member, records: int) -> None:
 
 @contextlib.contextmanager
 def installed(world: World) -> Iterator[None]:
-    """Shrink the limits, count the work on the running loop, and close a process's databases when it ends."""
+    """Shrink the limits, count the work on the running loop, and close a process's databases when it exits."""
 
     def charge(units: int) -> None:
         if world.running is not None:

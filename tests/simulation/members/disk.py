@@ -90,7 +90,7 @@ class _Database:
 
 
 class Worker(WorkerThread):
-    """Runs each job atomically some time after it was submitted, and reports the result later still."""
+    """Runs each job atomically some time after it was submitted, and reports the result after a further delay."""
 
     def __init__(self, disk: Disk, loop: Any, name: str) -> None:
         self._disk, self._name = disk, name

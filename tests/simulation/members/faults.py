@@ -86,7 +86,7 @@ async def restart(run: Simulation, victim: Machine, seconds: float) -> None:
 
 
 async def pause(run: Simulation, victim: Machine, seconds: float) -> None:
-    """Suspend the process. It may hear from its clients again before it hears from the other members."""
+    """Suspend the process. On resuming, it may receive client requests before messages from the other members."""
     if victim.loop is not None:
         victim.loop.paused_until = run.world.now + seconds
     await (partition(run, victim, seconds + 0.1) if run.random.random() < 0.7 else asyncio.sleep(seconds))

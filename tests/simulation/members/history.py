@@ -42,7 +42,7 @@ class Watch:
 
 @dataclass(slots=True)
 class Lease:
-    """`renewed` is when the last confirmed grant or renewal was sent; `revoked` when its holder first gave it up."""
+    """`renewed` is when the last confirmed grant or renewal was sent; `revoked` when its holder first revoked it."""
 
     ttl: int
     renewed: float
@@ -71,7 +71,7 @@ class History:
         self.registers: defaultdict[str, list[Call]] = defaultdict(list)
         self._world = world
         self._log: dict[int, Entry] = {}
-        self._commit_times: list[float] = []  # by index: when the first member knew that it is committed
+        self._commit_times: list[float] = []  # by index: when a member first saw it committed
 
     @property
     def watched(self) -> int:

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 TURN_SECONDS: Final = 0.00001
 UNIT_SECONDS: Final = 0.0001
-"""Virtual time that one unit of work keeps a loop busy."""
+"""Virtual time for which one unit of work keeps a loop busy."""
 
 
 class Violation(AssertionError):
@@ -62,7 +62,7 @@ class World:
         self.failure = self.failure or error
 
     def schedule(self, when: float, loop: Loop, handle: Handle | None) -> None:
-        """At `when`, make `handle` ready. Without one, give the loop a turn."""
+        """At `when`, make `handle` ready. If there is no handle, run one iteration of the loop."""
         heapq.heappush(self._events, (max(when, self.now), next(self.numbers), loop, handle))
 
     def run(self, task: asyncio.Future[None]) -> None:

@@ -1,4 +1,4 @@
-"""Runs schedules of whole members. A failure prints its seed, its last events and a command to reproduce it."""
+"""Runs schedules of complete members. A failure prints its seed, its last events and a command to reproduce it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A selection of schedules of whole members, and the defects that the simulator must find."""
+"""A selection of schedules of complete members, and the defects that the simulator must find."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_seed_is_the_same_schedule_in_every_process() -> None:
     assert other.stdout.strip() == str([run_one(seed) for seed in range(8)])
 
 
-# A schedule is abandoned at its first violation, with whatever coroutines the members had just created.
+# A schedule is abandoned at its first violation, along with any coroutines that the members had just created.
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("name", DEFECTS)
 def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
@@ -42,6 +42,6 @@ def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
         if re.search(DEFECTS[name].symptom, report):
             assert f"--seed {seed}" in report
             assert not run_one(seed)[1], "the schedule also fails without the defect"
-            gc.collect()  # while the filter applies
+            gc.collect()  # while the warning filter applies
             return
     pytest.fail("no schedule found the defect")

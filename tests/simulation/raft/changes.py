@@ -28,7 +28,7 @@ class Changes:
         return "operator"
 
     def change(self) -> None:
-        """Propose a change, or two at once, of which only one may take effect."""
+        """Propose one change, or two concurrently, of which only one may take effect."""
         member = self._simulation.some_member()
         if member is not None and member.node is not None:
             for _ in range(1 + self._simulation.draw(3) // 2):

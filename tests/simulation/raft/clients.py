@@ -85,7 +85,7 @@ class Clients:
         """Read through `member`.
 
         A token is reused once the earlier read has completed or can no longer complete. Responses that confirmed
-        leadership then must not confirm it now.
+        leadership for the earlier read must not confirm it for the new one.
         """
         assert member.node is not None
         rules = self._simulation.rules

@@ -36,7 +36,7 @@ class Disk(MemoryStorage):
         The last created snapshot could not be sent to members that were added after it.
 
         Raises:
-            SnapshotUnavailable: If `unavailable` says so.
+            SnapshotUnavailable: If `unavailable` returns True.
         """
         if self._unavailable():
             raise SnapshotUnavailable

@@ -10,7 +10,7 @@ from typing import Any, Final
 from coord.server.raft.messages import Message
 
 _MASK: Final = (1 << 64) - 1
-_PRIME: Final = 0x100000001B3  # of FNV-1a
+_PRIME: Final = 0x100000001B3  # the FNV-1a prime
 _RECENT: Final = 60
 
 _FIELDS: Final = ("term", "log_term", "index", "commit", "reject", "hint", "entries", "snapshot", "context")

@@ -1,4 +1,4 @@
-"""Faults: crashes, pauses, broken links, slow disks, and requests at the wrong moment."""
+"""Faults: crashes, pauses, broken links, slow disks, and badly timed requests."""
 
 from __future__ import annotations
 

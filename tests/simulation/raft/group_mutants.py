@@ -162,7 +162,7 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, membership, "set_config", set_config)
 
 
-# PendingReads
+# Reads
 
 
 @MUTANTS.enter(

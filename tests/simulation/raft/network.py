@@ -1,4 +1,4 @@
-"""The network between members. Messages are lost, delayed, duplicated and reordered; links fail in one or both ways."""
+"""The network between members. It drops, delays, duplicates and reorders messages; links fail one or both ways."""
 
 from __future__ import annotations
 

@@ -175,7 +175,7 @@ class Rules:
         """Check messages that `member` sends.
 
         Raises:
-            Violation: If a message states something false, or something that is not on disk.
+            Violation: If a message reports state that is false or not on disk.
         """
         for message in messages:
             kind = message.kind

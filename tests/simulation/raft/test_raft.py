@@ -1,4 +1,4 @@
-"""Consensus under faults in simulated clusters, and the mistakes that the simulator must find."""
+"""Consensus under faults in simulated clusters, and the defects that the simulator must find."""
 
 from __future__ import annotations
 

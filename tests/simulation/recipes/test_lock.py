@@ -1,4 +1,4 @@
-"""The cost of handing a lock over."""
+"""The cost of a lock handover."""
 
 from __future__ import annotations
 

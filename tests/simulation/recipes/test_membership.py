@@ -1,4 +1,4 @@
-"""The schedules of parties and monitors reach the rare cases."""
+"""The party and monitor schedules cover the rare cases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job that runs once: a past bug, and the number of requests."""
+"""Run-once jobs: a regression test, and the number of requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The schedules of progress reach workers that vanish."""
+"""The progress schedules cover workers that vanish."""
 
 from __future__ import annotations
 

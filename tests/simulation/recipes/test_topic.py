@@ -1,4 +1,4 @@
-"""The schedules of topics reach gaps."""
+"""The topic schedules cover gaps."""
 
 from __future__ import annotations
 

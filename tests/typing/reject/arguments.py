@@ -1,4 +1,4 @@
-"""Mistakes that a checker must find before the program runs; each line names the message it must give."""
+"""Mistakes that a type checker must find; each line names the expected error code."""
 
 import coord
 

@@ -71,7 +71,7 @@ class Member:
         return self.node.ready()
 
     def persist(self, ready: Ready) -> None:
-        """Write a Ready to disk, and do nothing else."""
+        """Write a Ready to disk without further processing."""
         if ready.snapshot is not None:
             self.storage.install(ready.snapshot)
         self.storage.append(ready.entries)

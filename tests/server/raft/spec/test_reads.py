@@ -103,7 +103,7 @@ def test_s101_a_response_confirms_all_earlier_rounds():
 
 
 def test_s102_a_response_to_an_earlier_round_confirms_no_later_read():
-    """While n1 was paused, n2 became leader and committed more. A read that reuses a token must not be answered."""
+    """While n1 was paused, n2 became leader and committed more. A read that reuses a token must not be served."""
     group = Group.of(3)
     group.campaign(1)
     group[1].node.read_index(b"same")

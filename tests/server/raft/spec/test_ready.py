@@ -96,7 +96,7 @@ def test_one_ready_at_a_time():
 
 
 def test_some_messages_are_sent_after_the_sync():
-    """Vote requests are among them: after a crash the candidate could have a shorter log."""
+    """This includes vote requests: after a crash the candidate could have a shorter log."""
     member = Member()
     member.node.campaign()
     assert [m.kind for m in member.take().messages_after_sync] == [Kind.VOTE] * 2

@@ -265,7 +265,7 @@ def test_s059_proposals_that_are_dropped(case):
 @pytest.mark.parametrize("kind", [Kind.APP, Kind.HEARTBEAT, Kind.SNAP])
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_second_leader_in_a_term_stops_the_member(kind, leads):
-    """Any state that it could continue with would contradict one of the leaders."""
+    """Any state that it could continue from would contradict one of the leaders."""
     member = Member().lead() if leads else Member().follow(3, 1)
     with pytest.raises(InvariantBroken, match="two leaders"):
         member.hear(kind, 2, 1)

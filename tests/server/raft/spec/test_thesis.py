@@ -46,7 +46,7 @@ def test_3_8_the_commit_index_may_be_lost(commit):
 
 
 def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
-    """Entries that it had acknowledged are gone. It notices that a committed entry is missing and stops."""
+    """Entries that the member had acknowledged are gone. It detects that a committed entry is missing and stops."""
     member = Member()
     with pytest.raises(InvariantBroken, match="missing"):
         member.hear(Kind.HEARTBEAT, 2, 1, commit=5)
@@ -63,7 +63,7 @@ def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
 
 
 def test_4_1_members_accept_messages_from_outside_their_configuration():
-    """A new member has none, and the vote of a candidate outside the configuration may be needed."""
+    """A new member has no configuration, and the vote of a candidate outside the configuration may be needed."""
     new = Member(4, voters=())
     assert not new.hear(Kind.APP, 1, 1, entries=entries(1, 1))[0].reject
     assert not Member().hear(Kind.VOTE, 9, 1)[0].reject
@@ -83,7 +83,7 @@ def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
 
 @pytest.mark.parametrize("option", [True, False])
 def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
-    """Only with the option. By default, as in etcd, it leads until another member is elected."""
+    """This requires the option. By default, as in etcd, it leads until another member is elected."""
     group = Group.of(3, step_down_on_removal=option)
     group.campaign(1)
     group.isolate(1)

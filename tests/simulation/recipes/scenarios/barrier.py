@@ -1,4 +1,4 @@
-"""Simulates a barrier: parties meet, break the barrier, reset it, and meet again.
+"""Simulates a barrier: parties pass it, break it, reset it, and pass it again.
 
 The checks:
 
@@ -39,7 +39,7 @@ class Shape:
 
     Attributes:
         members: Number of coroutines of each client.
-        parties: How many parties meet.
+        parties: Number of parties needed to pass.
         cycles: How many times each coroutine waits.
         hold: Seconds that the action takes, None for no action.
         limit: Seconds that a party waits.
@@ -68,15 +68,15 @@ class KnownParty(AsyncBarrier):
 
 
 class BarrierScenario(Scenario):
-    """One run; `entered` has the parties that met."""
+    """One run. `entered` holds the parties that passed."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._arrivals: dict[bytes, Arrival] = {}
         self._met: dict[bytes, Arrival] = {}
-        self._rounds: dict[bytes, int] = {}  # the round of each party, also of those that are gone
-        self._reported: set[bytes] = set()  # parties whose calls reported that they did not meet
+        self._rounds: dict[bytes, int] = {}  # the round of each party, including departed ones
+        self._reported: set[bytes] = set()  # parties whose calls reported that they did not pass
         self._lost: set[int] = set()  # rounds that lost a waiting party
         self._acted: set[int] = set()
         self._acting = 0

@@ -39,7 +39,7 @@ from tests.simulation.recipes.simulator.world import Faults, Program, SimClient,
 
 KEYS = KeyRanges("app")
 STRANGE_KEY = KEYS.prefix + b"/no/field"
-LONGEST = 100  # of a level
+LONGEST = 100  # maximum length of a level
 
 ROLLOUTS = (
     ("begin", "other side", "promote"),
@@ -111,8 +111,8 @@ class Attempt:
 
     made: list[int] = field(default_factory=list)  # revisions at which it was applied
     answer: str = "unknown"
-    goal: State | None = None  # of a rollback
-    step: str = ""  # of a rollout
+    goal: State | None = None  # target of a rollback
+    step: str = ""  # step of a rollout
 
 
 class ConfigScenario(Scenario):
@@ -313,7 +313,7 @@ class ConfigScenario(Scenario):
     # --- running
 
     def waits_forever(self, program: Program) -> bool:
-        """Followers do."""
+        """Followers never finish."""
         return program not in self._ending
 
     def finish(self) -> None:

@@ -118,7 +118,7 @@ class CounterScenario(Scenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Receipts."""
+        """Return the remaining receipts."""
         return self.world.server.keys(RECEIPTS)
 
 

@@ -48,7 +48,7 @@ class Shape:
 
 
 class DoubleBarrierScenario(Scenario):
-    """One run; `entered` has the group of each member that entered."""
+    """One run. `entered` holds the group of each member that entered."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

@@ -78,7 +78,7 @@ class SimLeadership(LeadershipBase):
 
 
 class ElectionScenario(LockScenario):
-    """One run. `entered` has the terms of the leaders."""
+    """One run. `entered` holds the terms of the leaders."""
 
     step_limit = 8000
     settle_seconds = 90.0
@@ -290,7 +290,7 @@ class ElectionScenario(LockScenario):
             raise Violation(f"{state} led instead of {target!r}")
 
     def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """One candidate, and the leader if a transfer waits for that key."""
+        """Only one candidate may be woken, plus the leader if a transfer is waiting for that key."""
         return len([place for place in places if place not in self.guards]) < 2
 
     def proves(self, guard: GuardBase) -> bool:
@@ -307,7 +307,7 @@ class ElectionScenario(LockScenario):
     # --- running
 
     def waits_forever(self, program: Program) -> bool:
-        """Observers do."""
+        """Observers never finish."""
         return program not in self._ending
 
     def finish(self) -> None:

@@ -44,7 +44,7 @@ class Shape:
 
 
 class EventScenario(Scenario):
-    """One run; `entered` has the revision of each successful wait."""
+    """One run. `entered` holds the revision of each successful wait."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

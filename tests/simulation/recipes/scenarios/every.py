@@ -27,7 +27,7 @@ from tests.simulation.recipes.simulator.world import Faults, Program, SimClient,
 RUNS = EveryKeys(NAME).runs
 BY = b'{"host":"h","pid":1}'
 EPOCH = 1_000_000.0
-"""The wall clock at the beginning of a simulation."""
+"""The wall clock time at the start of a simulation."""
 
 PERIOD = 5.0
 LENGTH = 25.0
@@ -57,7 +57,7 @@ class Shape:
 
 
 class EveryScenario(Contention):
-    """One run; `entered` has the fence of each run."""
+    """One run. `entered` holds the fence of each run."""
 
     settle_seconds = 400.0
 
@@ -77,7 +77,7 @@ class EveryScenario(Contention):
         self._timer = first.start(self._pass_time(first))
 
     def wall(self, client: SimClient, skew: float) -> float:
-        """The time that a client's wall clock shows."""
+        """Return the time on a client's wall clock."""
         now = self.world.clock.now()
         jumped = sum(by for number, when, by in self.shape.jumps if number == client.index and now >= when)
         return EPOCH + now + skew + jumped

@@ -32,7 +32,7 @@ class Shape:
     Attributes:
         counters: Number of counting coroutines of each client.
         each: How many times each coroutine counts down.
-        steps: By how much each call counts down.
+        steps: The amount by which each call counts down.
         count: The initial count.
         patience: Seconds that a count-down may take.
         limit: Seconds that a waiter waits.
@@ -47,7 +47,7 @@ class Shape:
 
 
 class LatchScenario(Scenario):
-    """One run; `entered` has the result of each count-down, and 0 for each successful wait."""
+    """One run. `entered` holds the result of each count-down, and 0 for each successful wait."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -111,7 +111,7 @@ class LatchScenario(Scenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys of calls."""
+        """Return the keys that belong to calls."""
         return self.world.server.keys(b"coord/latches/B/calls")
 
 

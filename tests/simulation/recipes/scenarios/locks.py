@@ -27,7 +27,7 @@ class Shape:
 
     Attributes:
         programs: Each client's coroutines, given as the names that they lock, such as "ab".
-        cycles: how often each takes them.
+        cycles: Acquisitions per coroutine.
         hold: Seconds for which the lock is held.
         limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
         meddled: Whether another client deletes a key between acquisition and entry.
@@ -41,7 +41,7 @@ class Shape:
 
 
 class LocksScenario(Contention):
-    """One run of coroutines that lock several names at once."""
+    """One run of coroutines that lock several names together."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

@@ -283,7 +283,7 @@ class MembershipScenario(KeptScenario):
         declared: Any = membership._declared
         key, lease = declared.key, declared._declaration.lease
         if lease is None:
-            return  # lost again since
+            return  # lost again in the meantime
         self.entered.append(key)
         if lease in self.world.revoked or may_be_overwritten(declared._declaration):
             return  # not yet detectable, or rewritten once no late request can arrive

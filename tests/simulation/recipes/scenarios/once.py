@@ -56,7 +56,7 @@ class Shape:
 
 
 class OnceScenario(Contention):
-    """One run; `entered` has the fences of the runs."""
+    """One run. `entered` holds the fences of the runs."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

@@ -1,4 +1,4 @@
-"""Simulates a partitioner: members join, leave, die and are cut off, and shards move between them.
+"""Simulates a partitioner: shards move between members as they join, leave, die and are disconnected.
 
 The checks:
 
@@ -59,7 +59,7 @@ class Shape:
 
 
 class PartitionerScenario(Scenario):
-    """One run; `entered` has the shards that were gained."""
+    """One run. `entered` holds the shards that were acquired."""
 
     step_limit = 12000
     settle_seconds = 120.0

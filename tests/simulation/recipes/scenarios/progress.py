@@ -204,7 +204,7 @@ class ProgressScenario(KeptScenario):
     # --- running
 
     def waits_forever(self, program: Program) -> bool:
-        """Followers do."""
+        """Followers never finish."""
         return program not in self._working
 
     def check(self) -> None:
@@ -212,7 +212,7 @@ class ProgressScenario(KeptScenario):
         suspects, self._suspects = self._suspects, []
         for item in suspects:
             part = parse_part(KEYS, item)
-            assert part is not None  # it was one
+            assert part is not None  # it parsed as a part before
             if item.lease in self.world.server.machine.lessor and part.run.id not in self._begun():
                 raise Violation(f"{item.key!r} was deleted, and nobody said how it ended")
 

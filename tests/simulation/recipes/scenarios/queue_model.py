@@ -47,7 +47,7 @@ class JobModel:
 
     value: bytes
     key: str = ""
-    order: int = 0  # of the commit that made it ready first
+    order: int = 0  # of the commit that first made it ready
     due: int = 0
     priority: int = 0
     tries: int = 0
@@ -69,7 +69,7 @@ class QueueModel:
         self.rules = rules
         self.limit = rules.tries
         self._now = now
-        self._until: dict[str, int] = {}  # milliseconds of the wall clock for which each key is remembered
+        self._until: dict[str, int] = {}  # wall clock time in ms until which each key is remembered
         self.tasks: dict[str, str] = {}
         self.open = rules.gate is None
         self.reported = False  # a resume request may be in flight

@@ -92,7 +92,7 @@ class SimHealthChecker(HealthChecker):
         super().__init__(check, label)
         self._choices: Choices = check.call()
         self._ends_well = self._choices.number(2) == 0
-        self.results: list[bool] = []  # those that count
+        self.results: list[bool] = []  # only the results that count
 
     @property
     def ended(self) -> bool:
@@ -129,7 +129,7 @@ class SimRegistration(AsyncRegistration):
 class RegistryScenario(KeptScenario):
     """One run of coroutines that register and close instances, and others that watch them.
 
-    `entered` has a key for each time that a registration settled.
+    `entered` holds a key for each time that a registration settled.
     """
 
     def __init__(
@@ -292,7 +292,7 @@ class RegistryScenario(KeptScenario):
         declaration = declaration._declaration
         key, lease = declaration.key, declaration.lease
         if lease is None:
-            return  # lost again since
+            return  # lost again in the meantime
         self.entered.append(key)
         if lease in self.world.revoked or may_be_overwritten(declaration):
             return  # not yet detectable, or rewritten once no late request can arrive
@@ -326,7 +326,7 @@ class RegistryScenario(KeptScenario):
     # --- running
 
     def waits_forever(self, program: Program) -> bool:
-        """Followers do."""
+        """Followers never finish."""
         return program not in self._serving
 
     def check(self) -> None:

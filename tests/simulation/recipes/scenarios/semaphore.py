@@ -87,7 +87,7 @@ class SemaphoreScenario(Contention):
         return self.shape.permits if found is None else int(found.value)
 
     def lane_of(self, key: bytes) -> QueueRules:
-        """The semaphore's."""
+        """Return the semaphore's queue."""
         return LANE
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:

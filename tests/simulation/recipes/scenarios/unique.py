@@ -1,6 +1,6 @@
-"""Simulates work that runs one at a time and once per period.
+"""Simulates work that runs exclusively and once per period.
 
-The checks, besides those of `tests.simulation.recipes.scenarios.contention`:
+The checks, in addition to those of `tests.simulation.recipes.scenarios.contention`:
 
 1. No run starts during another run's period.
 2. Only the owner records a run.
@@ -46,7 +46,7 @@ class Shape:
 
 
 class UniqueScenario(Contention):
-    """One run; `entered` has the fences of the runs."""
+    """One run. `entered` holds the fences of the runs."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)

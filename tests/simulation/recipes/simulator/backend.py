@@ -40,7 +40,7 @@ class Waiter:
         self.wake = wake
 
     def post(self) -> None:
-        """Look again."""
+        """Wake the coroutine."""
         if not self.posted:
             self.posted = True
             self.wake()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 _MASK = (1 << 64) - 1
-_PRIME = 0x100000001B3  # FNV-1a's
+_PRIME = 0x100000001B3  # the FNV-1a prime
 
 
 class Event(NamedTuple):

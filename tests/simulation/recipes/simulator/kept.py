@@ -26,7 +26,7 @@ class SimOwner:
         return self
 
     async def stop(self, *, timeout: float | None = None) -> None:
-        """End it."""
+        """Stop the task."""
         if self._program is not None:
             self._program.interrupt = SimCancelled()
             self._program.wake()

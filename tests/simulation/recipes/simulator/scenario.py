@@ -48,7 +48,7 @@ class Scenario:
             Violation: If the check fails.
         """
 
-    def waits_forever(self, program: Program) -> bool:  # a subclass may look at it
+    def waits_forever(self, program: Program) -> bool:  # a subclass may use the argument
         """Return whether a coroutine, such as a follower, runs forever and should not be waited for."""
         return False
 
@@ -100,7 +100,7 @@ class Scenario:
     def settled(self) -> bool:
         """Return whether the run is idle: no requests in flight, tickets to withdraw, or leases of dead processes.
 
-        Followers and declared keys need more; see the registry.
+        Followers and declared keys need further conditions; see the registry scenario.
         """
         world = self.world
         if any(message.late or message.write for message in world.net.messages):

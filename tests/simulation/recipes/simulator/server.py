@@ -74,7 +74,7 @@ class SimServer:
         return call.read(self._apply(Envelope(version=VERSION, txn=call.request), write=call.write))
 
     def range(self, request: Get) -> RangeResult:
-        """Read.
+        """Read a range.
 
         Raises:
             RequestRefused: If the server rejects it.

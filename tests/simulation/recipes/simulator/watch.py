@@ -71,7 +71,7 @@ class SimHub:
         return self._tokens
 
     def drop(self, tokens: Sequence[int]) -> None:
-        """End watchers."""
+        """Cancel watchers."""
         for token in tokens:
             watcher = self.watchers.pop(token, None)
             if watcher is not None and watcher.stream is not None:

@@ -113,8 +113,8 @@ class SimClient:
         self.programs: list[Program] = []
         self.crashed = False
         self.closing = False
-        self.stopped_until = -_FOREVER  # the process is suspended until then
-        self.cut_until = -_FOREVER  # no message passes until then
+        self.stopped_until = -_FOREVER  # suspended until this time
+        self.cut_until = -_FOREVER  # partitioned until this time
         self.woken = False
         self.wake_at = _FOREVER
         self._leases = (index + 1) << 32
@@ -445,7 +445,7 @@ class SimWorld:
             client.backend.hub.disconnect()
 
     def close(self) -> None:
-        """Stop whatever is still running after a failed run."""
+        """Stop everything that is still running after a failed run."""
         for client in self.clients:
             client.crash()
 
