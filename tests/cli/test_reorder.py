@@ -1,4 +1,4 @@
-"""Global options can be anywhere on the command line, except after the command that `coord lock` runs."""
+"""Global options can appear anywhere on the command line, except after the command that `coord lock` runs."""
 
 from __future__ import annotations
 

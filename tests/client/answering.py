@@ -25,7 +25,7 @@ START = [(":status", "200"), ("content-type", "application/grpc")]
 
 
 class Connection:
-    """One client.
+    """One client connection.
 
     Attributes:
         requests: Number of complete requests received.
@@ -148,7 +148,7 @@ class Answering:
         converses: If True, respond to each message instead of waiting for the end of the request.
         deaf: If True, discard all input.
         max_streams: Maximum concurrent calls per connection.
-        asked: Posted after each request and each cancellation.
+        asked: Signaled after each request and each cancellation.
         connections: All connections so far.
     """
 
@@ -175,7 +175,7 @@ class Answering:
         if self._closing:
             return
         self._closing = True
-        socket.create_connection(self._listener.getsockname()).close()  # only on Linux would a shutdown end accept()
+        socket.create_connection(self._listener.getsockname()).close()  # shutdown() ends accept() only on Linux
         self._threads[0].join()
         for _ in self.connections:
             self.gone.release()

@@ -1,4 +1,4 @@
-"""Simulates signal handlers that interrupt a function at every possible place.
+"""Simulates signal handlers that interrupt a function at every possible point.
 
 `everywhere` yields one `Interrupt` for each instruction that runs in the given modules. A trace function calls the
 handler before that instruction, as the interpreter would do after a signal.

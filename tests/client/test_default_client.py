@@ -67,7 +67,7 @@ def test_configure_is_for_threads_and_event_loops() -> None:
     for _ in range(2):
         assert asyncio.run(stored("a")) == "1"
     client.close()
-    assert coord.default_client().get("a") is None  # the settings are kept, although the in-process server is a new one
+    assert coord.default_client().get("a") is None  # the settings are kept, although the in-process server is new
 
 
 def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.MonkeyPatch) -> None:

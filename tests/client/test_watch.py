@@ -58,7 +58,7 @@ class FakeHub:
 
 
 class FakeBackend(DirectBackend):
-    """A backend in which nothing happens during a wait."""
+    """A backend that receives no events during a wait."""
 
     def __init__(self) -> None:
         super().__init__(Place(), 1)

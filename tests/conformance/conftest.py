@@ -101,7 +101,7 @@ def quick(quick_wire: Wire) -> Iterator[Wire]:
 
 @pytest.fixture
 def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., Wire]]:
-    """Starts a dedicated server with fast elections, and returns a connection to it."""
+    """Starts a dedicated server with fast elections and returns a connection to it."""
     made: list[Wire] = []
 
     def start(*flags: str, **options: object) -> Wire:

@@ -151,7 +151,7 @@ def test_cancelling_a_close_closes_all_the_same(server: ServerProcess, prefix: b
                 session = await client.session(30)
                 await client.put("held", lease=session.lease)
                 client._background(_slow_to_end, name="slow")
-                await asyncio.sleep(0)  # until it waits
+                await asyncio.sleep(0)  # until the task is waiting
                 await cancelled_at(position, 2, client.close(), pause=0)
                 assert "coord-keeper" not in [thread.name for thread in threading.enumerate()]
                 assert await other.get("held") is None

@@ -206,7 +206,7 @@ def wait_until_tokens_die(server: ServerProcess) -> None:
         answers = [authenticate(request) for _ in range(40)]
         for answer in answers:
             token = methods.AUTHENTICATE.response.FromString(answer).token
-            threading.Event().wait(0.25)  # between two looks
+            threading.Event().wait(0.25)  # polling interval
             try:
                 read(methods.KV_RANGE.request(key=b"a").SerializeToString(), metadata=(("token", token),))
             except grpc.RpcError:

@@ -265,7 +265,7 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], kind: str) -> None
         assert refused is not None
         assert refused.outcome_known
         with pytest.raises(SpaceExceeded):
-            f.do(f.client.session(7, timeout=None))  # what a lock or a registration needs first
+            f.do(f.client.session(7, timeout=None))  # a prerequisite for locks and registrations
         assert f.do(f.client.get("k0")) is not None
         (alarm,) = f.do(f.client.maintenance.alarms())
         assert alarm.kind == "NOSPACE"

@@ -56,7 +56,7 @@ def mute_port() -> Iterator[str]:
 
 @contextmanager
 def frozen(server: ServerProcess) -> Iterator[None]:
-    """Send SIGSTOP, and wait until it has stopped every thread."""
+    """Send SIGSTOP and wait until every thread has stopped."""
     server.pause()
     try:
         tasks = Path(f"/proc/{server.pid}/task")
@@ -68,7 +68,7 @@ def frozen(server: ServerProcess) -> Iterator[None]:
 
 
 def background(work: Callable[[], object]) -> Callable[[], None]:
-    """Run in a thread, and return a function that waits for the result."""
+    """Run in a thread and return a function that waits for the result."""
     thread = threading.Thread(target=work)
     thread.start()
     return thread.join
@@ -125,7 +125,7 @@ def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:
 
 
 def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str, kind: str, prefix: bytes) -> None:
-    """Regardless of which of the two is tried first."""
+    """This holds regardless of which of the two is tried first."""
     for _ in range(6):
         with any_client(kind, f"{dead_port},{own_server.target}", timeout=20) as f:
             f.do(f.client.put(key(prefix), "x"))
@@ -276,7 +276,7 @@ def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monkeypatc
 
 
 def test_a_task_cancelled_right_after_the_close_is_cancelled(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A caller that retries on every error would never finish, and its canceller would hang."""
+    """A caller that retries on every error would never finish, and the task that cancels it would hang."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
     async def program() -> None:

@@ -10,7 +10,7 @@ from tests.conftest import make_server
 
 @pytest.fixture
 def run(server_kind):
-    """Runs the server command to completion, and returns its exit code and output."""
+    """Runs the server command to completion and returns its exit code and output."""
     with make_server(server_kind) as server:
 
         def start(*flags: str, **environment: str) -> tuple[int, str]:
@@ -101,6 +101,6 @@ def test_data_directory_belongs_to_one_server(fresh, server_kind):
     first = fresh().server
     with make_server(server_kind, data_dir=first.data_dir) as second:
         second.start(wait=False)
-        # etcd waits for the lock, others give up: neither may serve
+        # etcd waits for the lock and the others exit; neither may serve requests
         with pytest.raises(Exception, match=r"ended|does not answer"):
             second.wait_ready(2)

@@ -17,7 +17,7 @@ Run = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs the command, and returns its exit code, stdout and stderr."""
+    """Runs the command and returns its exit code, stdout and stderr."""
 
     def start(*words: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as end:

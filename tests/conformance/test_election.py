@@ -137,7 +137,7 @@ def test_what_ran_as_the_leader_until_the_client_was_closed_is_no_result(server:
 
         @client.election("cron").leader_only
         def work(leader: Leadership) -> str:
-            client._backend._closing.fire()  # what close() does first, while the lease is still held
+            client._backend._closing.fire()  # the first step of close(), while the lease is still held
             assert leader.lost.wait(PATIENCE)
             return "a part of it"
 

@@ -347,7 +347,7 @@ def test_the_gateway_can_be_switched_off(fresh_server):
 
 @pytest.mark.parametrize("header", ["Host", "Origin"])
 def test_web_pages_cannot_use_a_local_server(server, expected, header):
-    """Neither through DNS rebinding nor through a cross-origin request."""
+    """This covers both DNS rebinding and cross-origin requests."""
     with connected(server.target) as gateway:
         page = {"Host": "evil.example"} if header == "Host" else {"Origin": "http://evil.example"}
         status = gateway.send("/v3/kv/range", {"key": FOO}, **page).status
@@ -376,7 +376,7 @@ def test_settings(fresh_server):
 
 
 def test_bad_clients_disturb_nobody(server):
-    """They send a partial request and stall, or send something other than HTTP."""
+    """The clients send a partial request and stall, or send something other than HTTP."""
     begin = b"POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n"
     host, _, port = server.target.partition(":")
     with connected(server.target) as other, ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""What a learner serves. It may be far behind, so it serves only explicitly local requests."""
+"""Requests that a learner serves. It may be far behind, so it serves only explicitly local ones."""
 
 from __future__ import annotations
 

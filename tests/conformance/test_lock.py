@@ -1,4 +1,4 @@
-"""The lock over real connections: threads, tasks, clients and etcdctl exclude each other on every server."""
+"""Mutual exclusion between threads, tasks, clients and etcdctl over real connections, on every server."""
 
 from __future__ import annotations
 

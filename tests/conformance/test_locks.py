@@ -1,4 +1,4 @@
-"""Several names as one lock over real connections, on every server, blocking and asyncio."""
+"""Multi-name locks over real connections, on every server, blocking and asyncio."""
 
 from __future__ import annotations
 

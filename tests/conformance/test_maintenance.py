@@ -95,7 +95,7 @@ def test_status_names_the_alarm(fresh):
 
 @pytest.mark.unsafe("alarm: unknown type")
 def test_status_names_an_alarm_of_a_type_nobody_knows_by_its_number(fresh):
-    """Any client may raise one, and it persists. Status must keep working afterwards."""
+    """Any client may raise an alarm, and it persists. Status must keep working afterwards."""
     wire = fresh()
     assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]
     assert [error.split() for error in wire.status().errors] == [["memberID:5", "alarm:9"]]

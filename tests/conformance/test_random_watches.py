@@ -18,7 +18,7 @@ from tests.server.state.machine import Machine
 STEPS = 500
 WATCHERS = 12
 Received = dict[int, list[Any]]
-"""What a stream reported for each of its watchers: events, and responses without events."""
+"""The responses that a stream delivered to each of its watchers, with and without events."""
 
 
 class Watches:

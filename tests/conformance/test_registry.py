@@ -85,7 +85,7 @@ def test_registrations_survive_the_loss_of_all_data(
             try:
                 return addresses(client.instances("orders")) == ["a:1"]
             except coord.errors.HistoryLost:
-                return False  # told once
+                return False  # reported only once
 
         until(back, "it is registered again")
         until(lambda: addresses(view.instances) == ["a:1"], "the view shows the new truth")

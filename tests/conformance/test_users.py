@@ -48,7 +48,7 @@ BEFORE = [
     (methods.USER_ADD, pb.AuthUserAddRequest(password="x"), statuses.USER_EMPTY),
     (methods.USER_ADD, pb.AuthUserAddRequest(name="long", password="x" * 73), statuses.PASSWORD_TOO_LONG),
     (methods.USER_ADD, pb.AuthUserAddRequest(name="cert", options=auth_pb2.UserAddOptions(no_password=True)), OK),
-    (methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root"), OK),  # which need not exist
+    (methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root"), OK),  # the role need not exist
     (methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root"), OK),
     (methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="none", role="root"), statuses.USER_NOT_FOUND),
     (methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="none"), statuses.ROLE_NOT_FOUND),
@@ -137,7 +137,7 @@ def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) 
 
 
 def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire]) -> None:
-    """The server revokes them itself, without a token."""
+    """The server revokes the leases itself, without a token."""
     wire = fresh(*FLAGS)
     wire.put(b"k", lease=wire.grant(1).ID)
     enable(wire)
@@ -147,7 +147,7 @@ def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire
 
 
 def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
-    """They survive restarts but not user or role changes, after which only administrators' tokens stay valid."""
+    """Tokens survive restarts but not user or role changes, after which only administrators' tokens stay valid."""
     certificate, key = Authority(tmp_path / "ca").issue("token")
     wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=ES256,pub-key={certificate},priv-key={key},ttl=1m")
     enable(wire)

@@ -19,7 +19,7 @@ from coord._wire.mvcc_pb2 import Event, KeyValue
 from tests.support.servers import ServerProcess
 
 PATIENCE = 10.0
-"""Timeout for anything that a test waits for, in seconds."""
+"""Timeout for all waits in tests, in seconds."""
 
 _CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),

@@ -1,4 +1,4 @@
-"""Threads stay out of the resolver while the process forks. Tests with real forks are in tests/e2e/client."""
+"""Threads do not use the resolver while the process forks. Tests with real forks are in tests/e2e/client."""
 
 from __future__ import annotations
 

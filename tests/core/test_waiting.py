@@ -26,7 +26,7 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
     box = Mailbox()
     for _ in range(1000):
         box.post()
-    assert box._queue.qsize() == 1  # they do not pile up for a busy thread
+    assert box._queue.qsize() == 1  # posts do not accumulate for a busy thread
     assert [box.wait(0), box.wait(0)] == [True, False]
 
 
@@ -66,7 +66,7 @@ def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without
         await lock.acquire()
         other = asyncio.create_task(lock.acquire())
         await asyncio.sleep(0)
-        lock.release()  # `other` was woken, and runs later
+        lock.release()  # `other` was woken and runs later
         acquired = await async_acquire_lock(lock, 0.01)
         await other
         return acquired

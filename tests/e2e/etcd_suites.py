@@ -31,7 +31,7 @@ HOME = BUILT / "suites"
 SUITES = ("common", "e2e")
 LIMIT_S = 150
 REPEATED_MAX = 4
-"""Failed tests are retried once, since a busy machine can cause failures. More failures than this are real."""
+"""Failed tests are retried once, since a busy machine can cause failures, unless more than this many failed."""
 
 SELECTION = (
     *("TestAlarm", "TestAuthGracefulDisable", "TestAuthLeaseKeepAlive", "TestAuthTxn", "TestCompact"),

@@ -60,7 +60,7 @@ class ApiServer:
                 requests.get(self.url + path, headers=HEADERS, verify=str(self.certificate), timeout=5).ok
                 for path in ("/readyz", "/api/v1/namespaces/default")
             )
-        except OSError:  # it does not listen yet, or has no certificate yet
+        except OSError:  # it is not listening yet, or has no certificate yet
             return False
 
     def connect(self) -> aiohttp.ClientSession:
@@ -203,7 +203,7 @@ async def measure_round(maps: ConfigMaps) -> dict[str, float]:
 
 async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, float]:
     """Kill the leader while clients create ConfigMaps, and return the impact on them."""
-    created: dict[str, float] = {}  # and when it was acknowledged
+    created: dict[str, float] = {}  # acknowledgement time by name
     durations, failures = [], []
     killed_at = time.monotonic() + SECONDS_BEFORE_KILL
     end = killed_at + SECONDS_AFTER_KILL

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 
 
 class Sending(Scheduler):
-    """Records what it sent."""
+    """Records the tasks that it sent."""
 
     def send_task(self, name: str, *_: object, **__: object) -> None:
         self.sent = [*getattr(self, "sent", []), name]

@@ -1,4 +1,4 @@
-"""When a request's lock is released. The applications are called through ASGI, to see each message as it is sent."""
+"""When a request's lock is released. The applications are called through ASGI to observe each message."""
 
 import asyncio
 import contextvars

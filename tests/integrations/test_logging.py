@@ -13,7 +13,7 @@ from tests.support.waiting import in_thread, until
 
 @pytest.fixture(autouse=True)
 def nothing_held(monkeypatch):
-    """Other tests leave locks of the same name and token."""
+    """Other tests leave behind locks with the same name and token."""
     monkeypatch.setattr("coord.integrations.logging._held", [])
 
 

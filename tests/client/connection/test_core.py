@@ -1,5 +1,4 @@
-"""Failures during close, which responses count, and what is logged when none arrive. The connection tests cover the
-rest."""
+"""Failures during close, which responses count, and logging when none arrive. The connection tests cover the rest."""
 
 from __future__ import annotations
 
@@ -111,7 +110,7 @@ def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
     assert not asking.said, "a server that restarts is there again sooner"
     asking.fail_for(60)
     assert asking.said == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
-    asking.clock.advance(3600)  # nobody asks
+    asking.clock.advance(3600)  # no calls during this time
     asking.fail_for(60)
     assert len(asking.said) == 1, "it is the same outage"
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""What a client finds out with an extra request."""
+"""Extra requests that a client sends to check the state of its connection."""
 
 import pytest
 

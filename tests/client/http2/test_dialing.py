@@ -35,7 +35,7 @@ def reason(error: OSError) -> str:
 def in_a_thread(address: str) -> socket.socket:
     connection = PooledConnection(Exchange())
     connection._dial(looked_up(Address(address)), now() + 20)
-    return connection._socket.dup()  # the connection closes its own
+    return connection._socket.dup()  # the connection closes the original
 
 
 def in_a_task(address: str) -> socket.socket:
@@ -65,7 +65,7 @@ class Names:
     def look_up(self, host: str, port: str, *_: Any, **options: Any) -> Any:
         if options.get("flags"):
             return self._known(host, port, **options)
-        host.encode("idna")  # as the real one does
+        host.encode("idna")  # like the real resolver
         self.asked += 1
         if host == "slow.test":
             self.go.wait(20)

@@ -244,7 +244,7 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
 
 
 def test_room_that_comes_in_small_pieces() -> None:
-    """Regression: each piece was divided up immediately, producing ever smaller frames."""
+    """Regression: each chunk was split immediately, producing ever smaller frames."""
     server = Server()
     asked = []
     for _ in range(20):

@@ -192,7 +192,7 @@ def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
 
 @pytest.mark.linux
 def test_a_response_that_came_while_the_loop_was_blocked(server: Answering) -> None:
-    """The loop reads part of it, then checks the clock."""
+    """The loop reads part of the data, then checks the clock."""
     server.answer = lambda connection, stream_id: connection.say(stream_id, b"x" * 4_000_000)
 
     async def main(calls: AsyncPool) -> None:

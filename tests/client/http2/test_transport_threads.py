@@ -104,7 +104,7 @@ def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) 
 
 
 def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) -> None:
-    """The outcome of a request sent on it would be unknown."""
+    """A request sent on such a connection would have an unknown outcome."""
     call(calls)
     server.connections[0].end()
     (idle,) = calls._idle
@@ -354,7 +354,7 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     """A child forked by a signal handler must not read its parent's response or close the connection."""
     calls = Pool(server.endpoint)
     parents = calls._connect(None)
-    copy = os.dup(parents._socket.fileno())  # as the parent has one
+    copy = os.dup(parents._socket.fileno())  # stands in for the parent's descriptor
     monkeypatch.setattr(fork, "generation", fork.generation + 1)
     with pytest.raises(Broken, match="forked"):
         parents.call(calls.headers(PATH, None, ()), b"", now() + 20)

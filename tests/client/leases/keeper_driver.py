@@ -32,7 +32,7 @@ class ManualDriver:
         return fresh
 
     def take(self, kind: type[Request]) -> Any:
-        """Poll, and return the oldest pending request of this kind."""
+        """Poll and return the oldest pending request of this kind."""
         self.poll()
         found = next((request for request in self.requests if isinstance(request, kind)), None)
         assert found is not None, f"no {kind.__name__} among {self.requests}"
@@ -56,7 +56,7 @@ class ManualDriver:
         return got[0]
 
     def renew(self) -> Renew:
-        """Complete the renewal that is due, and return it."""
+        """Complete the renewal that is due and return it."""
         request: Renew = self.take(Renew)
         self.answer(request, 10)
         return request

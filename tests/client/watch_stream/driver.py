@@ -1,4 +1,4 @@
-"""Drives the watch state machine as the hub does, and lists what it did after each input."""
+"""Drives the watch state machine as the hub does, and records its actions after each input."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def reply(revision: int, watch_id: int, items: Sequence[KeyValue] = (), cluster:
 
 
 class Driver(Inbox):
-    """It is also the inbox of all watchers. `due` is when to call `tick` next."""
+    """Also acts as the inbox of all watchers. `due` is when to call `tick` next."""
 
     def __init__(self, *, authenticated: bool = False) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Runs the watch state machine against a server that does anything etcd may do, in random order. Test IDs are seeds."""
+"""Runs the watch state machine against a server with randomized, etcd-compatible behavior. Test IDs are seeds."""
 
 from __future__ import annotations
 

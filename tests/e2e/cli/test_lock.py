@@ -172,7 +172,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
         until(lambda: len(processes_under(name)) == 6, "the launcher, two shells and three others to run")
         holder.signal(number)
         holder.end()
-        if number == signal.SIGKILL:  # they are orphaned then
+        if number == signal.SIGKILL:  # the children are orphaned in that case
             until(lambda: not processes_under(name), "the kernel and the launcher to end them", 5)
         assert not processes_under(name)
         assert "more" not in holder.text
@@ -281,7 +281,8 @@ def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, pref
         pytest.skip("script is missing, which gives a command a terminal: apt-get install bsdutils")
     program = tmp_path / "counting.py"
     program.write_text(COUNTING)
-    # Without exec the user's shell stays in between, and some shells exit with 130 however the command handles Ctrl-C.
+    # Without exec, the user's shell remains the parent, and some shells exit with 130 however the command handles
+    # Ctrl-C.
     words = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
     with Actor(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", spoken_to=True) as actor:
         actor.wait_for("ready")

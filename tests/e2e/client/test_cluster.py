@@ -37,7 +37,7 @@ def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], kind: s
         def believed() -> set[int]:
             return {f.do(f.client.status(member.endpoint)).leader for member in cluster}
 
-        until(lambda: believed() == {other.id}, "all to hear of the new leader")  # the third may do so a little later
+        until(lambda: believed() == {other.id}, "all to hear of the new leader")  # the third may lag slightly
         leader = f.do(f.client.leader())
         assert f"http://{leader}" in other.client_urls
 

@@ -56,7 +56,7 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServer]:
 def client(local: LocalServer) -> Iterator[coord.Client]:
     with coord.connect(timeout=PATIENCE) as client:
         for lease in client.lease.list():
-            with suppress(LeaseNotFound):  # the server was faster
+            with suppress(LeaseNotFound):  # the server revoked it first
                 client.lease.revoke(lease)
         yield client
 

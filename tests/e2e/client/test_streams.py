@@ -80,7 +80,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
     began = time.monotonic()
     try:
         assert reported.wait(SECONDS)
-        assert time.monotonic() - began < session.ttl  # the server would hold it for its full length
+        assert time.monotonic() - began < session.ttl  # the server would keep it for the full TTL
         assert session.cause == "unreachable"
     finally:
         etcd.resume()
@@ -139,7 +139,7 @@ def child(server: ServerProcess, namespace: bytes) -> Iterator[subprocess.Popen[
 
 
 def end(process: subprocess.Popen[str]) -> float:
-    """Let the child run to completion and return the seconds until it exits."""
+    """Let the child run to completion and return how many seconds it took to exit."""
     assert process.stdin is not None
     began = time.monotonic()
     process.stdin.write("\n")

@@ -36,7 +36,7 @@ PAGES = {
 
 @contextmanager
 def serve(endpoint: str, *, write: bool = True) -> Iterator[str]:
-    """Run `coord ui`, and yield the URL that it prints."""
+    """Run `coord ui` and yield the URL that it prints."""
     command = [sys.executable, "-m", "coord", "--endpoints", endpoint, "ui", "--port=0", "--no-browser"]
     with subprocess.Popen(command + ["--write"] * write, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -115,7 +115,7 @@ def sample_data(client: coord.Client) -> Iterator[None]:
 
 
 def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
-    """Store each value wherever the console reads one, in valid and in malformed records. Return the pages to visit."""
+    """Store each value wherever the console reads one, in valid and malformed records. Return the pages to visit."""
     paths = [path for path in PAGES.values() if "?" not in path]
     for number, value in enumerate(values):
         lease = client.lease.grant(600).id

@@ -1,4 +1,4 @@
-"""Security, hostile data and shared watches, which need no browser."""
+"""Tests that need no browser: security, malicious data and shared watches."""
 
 import html
 import logging
@@ -37,7 +37,7 @@ def store(fresh_server) -> Iterator[coord.Client]:
 
 @contextmanager
 def mounted(store: coord.Client, **options: Any) -> Iterator[TestClient]:
-    """A browser that has presented the token to a console below /ops."""
+    """A browser that has presented the token to a console mounted at /ops."""
     console = Console(store.endpoints, write=True, **options)
 
     @asynccontextmanager

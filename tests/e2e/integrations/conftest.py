@@ -2,8 +2,8 @@
 
 Each module tests one integration with the real framework, real processes and a real server, in four situations. Its
 functions are named after them: `test_works`, `test_holder_killed`, `test_server_restarted`, `test_clean_shutdown`.
-Their docstrings say what they assert. ``NOT_APPLICABLE = {"holder_killed": "why"}`` names situations that make no
-sense. Other tests of the module are not in the table.
+Their docstrings say what they assert. ``NOT_APPLICABLE = {"holder_killed": "why"}`` lists situations that do not apply.
+The module's other tests are not in the table.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from kombu.utils.json import dumps
 
 
 def put(self: Any, queue: str, payload: object, **_: object) -> None:
-    """Write the file under another name, and rename it when it is complete."""
+    """Write the file under a temporary name and rename it when it is complete."""
     file = Path(self.data_folder_out, f"{monotonic_ns():020}_{uuid.uuid4()}")
     file.write_text(dumps(payload))
     file.rename(f"{file}.{queue}.msg")

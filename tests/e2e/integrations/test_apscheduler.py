@@ -52,7 +52,7 @@ def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Act
     with Actor(sys.executable, *words) as gunicorn:
         until(lambda: len(client.election("jobs").candidates()) == 3, "three processes compete")
         yield gunicorn
-        gunicorn.signal(signal.SIGTERM)  # with its workers
+        gunicorn.signal(signal.SIGTERM)  # also stops its workers
         gunicorn.end()
 
 

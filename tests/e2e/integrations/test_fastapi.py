@@ -44,7 +44,7 @@ async def clean_up():
 
 @contextmanager
 def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Actor]:
-    """Start uvicorn, and wait until all workers are serving and the address is registered."""
+    """Start uvicorn and wait until all workers are serving and the address is registered."""
     write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
     with closing(Port()) as port:
         words = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")

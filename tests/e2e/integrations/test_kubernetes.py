@@ -69,7 +69,7 @@ class Api(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(content).encode())
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 class Cluster:

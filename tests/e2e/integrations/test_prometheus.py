@@ -93,7 +93,7 @@ class Prometheus:
 
 @contextmanager
 def prometheus(home: Path, discovery: str) -> Iterator[Prometheus]:
-    """Debian's Prometheus. Without it the test is skipped, and fails in CI."""
+    """Debian's Prometheus. If it is missing, the test is skipped, or fails in CI."""
     program = shutil.which("prometheus")
     if program is None:
         missing = "no Prometheus here: apt-get install prometheus"

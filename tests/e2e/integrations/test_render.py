@@ -66,7 +66,7 @@ class Instance(Actor):
 
     @property
     def port(self) -> str:
-        """Known once it is registered."""
+        """Set once the instance is registered."""
         self.wait_for("port")
         return re.findall(r"^port (\d+)$", self.text, re.M)[0]
 

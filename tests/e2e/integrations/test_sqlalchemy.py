@@ -1,4 +1,4 @@
-"""`fence` with PostgreSQL. tests/integrations/test_sqlalchemy.py has SQLite."""
+"""`fence` with PostgreSQL. tests/integrations/test_sqlalchemy.py covers SQLite."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_server_restarted(engine: Engine, client: coord.Client, server: ServerPr
 
 
 def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coord.Client) -> None:
-    """The next owner must not read what the former one is about to change."""
+    """The next owner must not read data that the previous one is about to change."""
     old = client.lock("stock").acquire()
     with engine.begin() as connection:
         fence(connection, old)

@@ -64,7 +64,7 @@ class Writer:
         self._worker = Worker(self._run)
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the client."""
         self._worker.stop()
 
     def _run(self, stop: threading.Event) -> None:
@@ -93,7 +93,7 @@ class Writer:
 
 
 class Watcher:
-    """Watches the range on one member, and resumes after the member fails or it drops the stream itself.
+    """Watches the range on one member, and resumes after the member fails or the watcher itself drops the stream.
 
     Attributes:
         told: The responses, in one list per stream.
@@ -115,7 +115,7 @@ class Watcher:
         return self._next - 1
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the client."""
         self._worker._stop.set()
         while self._worker._thread.is_alive():
             if self._call is not None:
@@ -256,7 +256,7 @@ class Leaver:
         self._worker = Worker(self._run)
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the client."""
         self._worker.stop()
 
     def _run(self, stop: threading.Event) -> None:

@@ -16,7 +16,7 @@ class Change:
     """One event.
 
     Attributes:
-        key: whose.
+        key: The key that changed.
         revision: The revision of the change.
         value: The new value, or None for a deletion.
         created: The key's create revision, or 0 for a deletion.

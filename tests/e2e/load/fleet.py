@@ -89,7 +89,7 @@ class Fleet:
             return {client.maintenance.hash_kv(place.server.endpoint, revision=revision).hash for place in self.members}
 
     def close(self) -> None:
-        """End everything."""
+        """Stop all members and their proxies."""
         with ExitStack() as stack:
             for place in self.members:
                 stack.callback(place.close)

@@ -31,10 +31,10 @@ from tests.support.waiting import sooner_or_later, until
 FLAGS = ("--snapshot-count=150", "--snapshot-catchup-entries=300")
 TTL = 10
 KEPT_REVISIONS = 500
-"""Behind the slowest watcher, which may resume 200 revisions earlier."""
+"""How far compaction stays behind the slowest watcher, which may resume 200 revisions earlier."""
 
 ALLOWED_GROWTH_MB = 5.0
-"""From the second quarter of the run to the last."""
+"""Allowed memory growth from the second quarter of the run to the last."""
 
 
 class Soak:

@@ -1,4 +1,4 @@
-"""A client on another system excludes one on Linux. `make windows` and `make macos` run this on Linux."""
+"""Mutual exclusion between clients on Linux and another OS. `make windows` and `make macos` run this on Linux."""
 
 from __future__ import annotations
 

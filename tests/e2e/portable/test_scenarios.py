@@ -1,4 +1,4 @@
-"""Real processes on the local server, without anything that only one system has."""
+"""Real processes on the local server, using no platform-specific features."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_the_lock_of_a_killed_holder_passes_on(python: Start, client: coord.Clie
 
 
 def test_the_local_server_survives_a_kill(local: LocalServer, client: coord.Client) -> None:
-    value = b"\r\n\n\x1a"  # Windows changes these in a file that is open in text mode
+    value = b"\r\n\n\x1a"  # Windows translates these bytes in text mode
     with client.lock("b", ttl=60) as held:
         held.put("kept", value)
         killed = local.status().pid

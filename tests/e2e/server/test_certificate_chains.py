@@ -123,7 +123,7 @@ def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess,
     context = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
     good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
     for each, served in ((context, False), (good, True)):
-        each.maximum_version = ssl.TLSVersion.TLSv1_2  # its sessions are complete after the handshake
+        each.maximum_version = ssl.TLSVersion.TLSv1_2  # sessions are ready after the handshake
         sessions: list[ssl.SSLSession | None] = [None]
         assert [is_served(listening.ports[0].number, each, sessions=sessions) for _ in range(2)] == [served, served]
 

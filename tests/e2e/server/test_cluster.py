@@ -99,7 +99,7 @@ def test_a_member_is_replaced() -> None:
 @pytest.mark.parametrize("state", ["new", "existing"])
 @pytest.mark.slow
 def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
-    """It could vote a second time, for a leader that lacks the entries it had acknowledged."""
+    """Otherwise it could vote a second time, for a leader that lacks the entries it had acknowledged."""
     with running_cluster("bundled", flags=FAST) as members:
         members[2].kill()
         flags = [*members[2].flags, f"--initial-cluster-state={state}"]
@@ -138,7 +138,7 @@ def test_a_joining_member_retries_while_it_is_unknown() -> None:
 
 
 def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProcess]) -> None:
-    """The handover needs its peers. When it disconnected first, it took five seconds and clients were not notified."""
+    """Regression: the leader disconnected its peers first, so the handover took 5 s and clients were not notified."""
     leader = leader_of(cluster)
     follower = next(member for member in cluster if member is not leader)
     for member in (follower, leader):

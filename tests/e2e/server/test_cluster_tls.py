@@ -29,7 +29,7 @@ PATIENCE = 30.0
 
 
 class Cluster:
-    """Three members that speak TLS with each other and with clients."""
+    """Three members that use TLS with each other and with clients."""
 
     def __init__(self, home: Path, stack: ExitStack) -> None:
         self.authority = Authority(home / "first")

@@ -35,7 +35,7 @@ def falsify(member: ServerProcess, key: bytes, value: bytes) -> None:
 
 
 def refusal(work: Callable[[], object]) -> str:
-    """Return the error that a request is rejected with, or an empty string."""
+    """Return the error with which a request is rejected, or an empty string."""
     try:
         work()
     except RequestRefused as refused:

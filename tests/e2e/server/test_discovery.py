@@ -72,7 +72,7 @@ def test_by_url(four):
     check_three_members_and_a_proxy(four)
     for server in four:
         server.kill()
-    start(*four, flags=flags)  # the service is gone
+    start(*four, flags=flags)  # the discovery service is gone
     check_three_members_and_a_proxy(four)
 
 

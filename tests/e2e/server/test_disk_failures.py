@@ -46,7 +46,7 @@ def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_
     assert "Pending writes are not acknowledged" in life.errors
     assert len(life.acknowledged) > 10
     run.check(life)
-    # What was written but failed to sync may or may not be there; what was acknowledged must be.
+    # Data that was written but failed to sync may or may not survive; acknowledged data must.
     run.finish()
 
 

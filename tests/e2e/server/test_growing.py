@@ -51,7 +51,7 @@ class Keeping:
 
 
 def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
-    """Add a member as etcd's "runtime reconfiguration" says: start it with what `member add` prints."""
+    """Add a member following etcd's "runtime reconfiguration" guide: start it with the output of `member add`."""
 
     def added() -> bool:
         ended = ctl.run("member", "add", name, f"--peer-urls={server.peer_url}")

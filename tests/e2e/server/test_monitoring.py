@@ -26,7 +26,7 @@ ALERTS = ROOT / "deploy" / "alerts.yaml"
 
 
 def fetch(address: str, path: str, body: str | None = None) -> tuple[int, str]:
-    """Status and body of the response; status 0 if nothing listens."""
+    """Status and body of the response; status 0 if nothing is listening."""
     with closing(HTTPConnection(address, timeout=30)) as connection:
         try:
             connection.request("GET" if body is None else "POST", path, body)

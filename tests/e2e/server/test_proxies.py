@@ -138,7 +138,7 @@ def listens(port: int) -> bool:
 
 @contextmanager
 def proxied(proxy: str, server: ServerProcess, home: Path) -> Iterator[str]:
-    """The URL of a proxy in front of the server. Without the proxy the test is skipped, and fails in CI."""
+    """The URL of a proxy in front of the server. If the proxy is missing, the test is skipped, or fails in CI."""
     port = Port()
     try:
         argv = proxy_command(proxy, server.target.rpartition(":")[2], str(port.number), home)

@@ -116,7 +116,7 @@ def test_etcd_restores_alarms(tmp_path: Path) -> None:
 
 
 def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:
-    """Its revisions are later than those that clients may have seen since the snapshot."""
+    """Its revisions are higher than any that clients may have seen since the snapshot."""
     file = tmp_path / "snapshot"
     with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
         revision = client.put("k", "v").revision

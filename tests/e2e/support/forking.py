@@ -34,7 +34,7 @@ def child(api: str, endpoint: str, namespace: str) -> None:
     for name, (look, leave, followed) in held.items():
         try:
             found = _done(api, look)
-            if not (followed and found) and name != "double_barrier":  # which reports nothing until it exits
+            if not (followed and found) and name != "double_barrier":  # a double barrier reports nothing until it exits
                 wrong.append(f"{name} shows {found!r}")
         except coord.CoordError as error:
             if followed and api == "blocking":

@@ -34,7 +34,7 @@ class Call:
 
 
 class Recorder:
-    """A client thread that reads, and writes unique values."""
+    """A client thread that performs reads and writes unique values."""
 
     def __init__(self, endpoints: str, key: str, number: int, pause: float = 0.005) -> None:
         self.last_success = 0.0

@@ -1,4 +1,4 @@
-"""A command that reports when it starts and finishes: say.py WHO SECONDS [FILE to create when asked to stop]."""
+"""A command that reports when it starts and finishes: say.py WHO SECONDS [FILE to create on a stop signal]."""
 
 from __future__ import annotations
 

@@ -91,5 +91,5 @@ def test_what_strangers_store_ends_no_program(what: str) -> None:
     parse, good = PARSERS[what]
     parse(json.dumps(good).encode())
     for value in values(good):
-        with contextlib.suppress(UsageError):  # of a key that no other client should touch
+        with contextlib.suppress(UsageError):  # raised for a key that no other client should modify
             parse(value)

@@ -81,7 +81,7 @@ class Handler:
         # A collection would run finalizers for other tests' garbage. pytest keeps exceptions raised there, and with
         # them all of the recipe's frames, so its keys would still have an owner.
         gc.disable()
-        sys.setprofile(self)  # not a bound method, which Python frees while it is still calling it
+        sys.setprofile(self)  # not a bound method, which Python would free while still calling it
 
     def __exit__(self, *_: object) -> None:
         sys.setprofile(None)
@@ -98,7 +98,7 @@ class Handler:
             above = above.f_back
         self.left -= 1
         if self.left < 0:
-            raise Raised  # which also ends the profiling
+            raise Raised  # this also stops the profiler
 
 
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
@@ -138,7 +138,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         handler = Handler(number)
         with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
             pass
-        gc.enable()  # not in `Handler.__exit__`, which is interrupted, too
+        gc.enable()  # not in `Handler.__exit__`, which can also be interrupted
         client.stopped.clear()
         while client.programs:  # threads that were never stopped must still exit
             with contextlib.suppress(ClosedError):

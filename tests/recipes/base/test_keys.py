@@ -94,7 +94,7 @@ def lock(client: coord.Client, name: str) -> Use:
 
 
 def election(client: coord.Client, name: str) -> Use:
-    election = client.election(f"{name}/leader")  # a lock of the same name would exclude it, as in Go
+    election = client.election(f"{name}/leader")  # a lock of the same name would conflict, as in Go
     with election.lead("a"):
         yield
         assert [each.text for each in election.candidates()] == ["a"]
@@ -252,7 +252,7 @@ RECIPES: tuple[Recipe, ...] = (
 @pytest.mark.parametrize("recipes", [RECIPES, RECIPES[::-1]], ids=["in order", "in reverse"])
 @pytest.mark.parametrize("below", ["", "/a"], ids=["same name", "names below each other"])
 def test_no_recipe_touches_the_keys_of_another(recipes: Sequence[Recipe], below: str) -> None:
-    """All recipes are in use at once. The first changes and deletes its data before the others check theirs."""
+    """All recipes are in use concurrently. The first changes and deletes its data before the others check theirs."""
     with coord.connect("memory://") as client:
         uses = [recipe(client, "app" + below * depth) for depth, recipe in enumerate(recipes)]
         for use in uses:

@@ -13,7 +13,7 @@ from coord.recipes._base.view import FollowTask
 
 
 class Follower:
-    """Watches until the test tells it to do something else."""
+    """Watches until the test gives it another instruction."""
 
     snapshot = None
     age = 0.0
@@ -25,7 +25,7 @@ class Follower:
         return []
 
     def move(self, backend: Any) -> None:
-        """There is only one."""
+        """Do nothing: there is only one backend."""
 
     async def next(self, deadline: float | None) -> list[None]:
         self.then()

@@ -42,10 +42,10 @@ class Client(DirectBackend):
         return self
 
     def abandon(self) -> None:
-        """Nothing is running."""
+        """Do nothing: no task is running."""
 
     def stop(self, *, timeout: float | None = None) -> None:
-        """Nothing is running."""
+        """Do nothing: no task is running."""
 
 
 class Stepped(Config[Any]):

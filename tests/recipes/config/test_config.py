@@ -47,7 +47,7 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
 
 
 def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
-    """It used to wait for the revision of the store, which other keys had increased."""
+    """Regression: it waited for the store's revision, which other keys had increased."""
     with config(client) as opened:
         opened.update(level=5)
         catch_up(opened)

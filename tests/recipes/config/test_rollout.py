@@ -64,7 +64,7 @@ def test_labels_and_percentage_together() -> None:
 
 
 def test_the_selection_never_changes() -> None:
-    """All processes, of all versions, must select the same ones."""
+    """All processes, of all versions, must make the same selection."""
     assert [each for each in ("a", "b", "c", "ü", "\udc80") if share(50)._includes(Process(each, {}))] == ["b"]
 
 

@@ -124,7 +124,7 @@ def test_a_function_is_called_again_after_a_conflict(server: Server, client: Cli
 
 
 def interfere(client: Client, act: Callable[[], object]) -> None:
-    """Do something before the next write arrives."""
+    """Run a callback before the next write arrives."""
     plain = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
@@ -224,7 +224,7 @@ def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
 
 
 def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
-    """It has the number that our own entry had in an earlier attempt."""
+    """The other entry has the number that our own entry had in an earlier attempt."""
     plain = client._commit
     writes: list[Txn] = []
 
@@ -261,7 +261,7 @@ def test_a_short_history_leaves_the_outcome_unknown(server: Server, client: Clie
 
 
 def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
-    """A key that made the first request fail is deleted again, so that its late copy succeeds."""
+    """A key that made the first request fail is deleted again, so that a delayed copy of the request succeeds."""
     late: list[Txn] = []
     plain = client._commit
 

@@ -306,7 +306,7 @@ def test_no_run_begins_before_a_later_one_that_is_recorded() -> None:
     place = Place()
     client = place.client()
     later = RUNS + b"%016d" % int((time.time() + 3600) * 1000)
-    until = time.time() + 0.05  # some periods
+    until = time.time() + 0.05  # a few periods
     seen: list[int] = []
 
     def look() -> None:

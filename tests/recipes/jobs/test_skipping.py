@@ -1,4 +1,4 @@
-"""A call skips its work only if the holder of the key proves to be alive, or succeeds."""
+"""A call skips its work only if the holder of the key is shown to be alive, or succeeds."""
 
 from __future__ import annotations
 

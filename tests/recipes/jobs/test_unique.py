@@ -1,4 +1,4 @@
-"""Work that runs one at a time and once per period, blocking and asyncio, on the in-process backend."""
+"""Work that runs exclusively and once per period, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_once_per_period_counted_from_the_beginning() -> None:
     assert unique.run(fails) is None
     with pytest.raises(AlreadyDone, match="in this period") as caught:
         Unique(place.client(), "sync", on_conflict="raise").run(fails)
-    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # Celery's workers send it to each other
+    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # passed between Celery workers
     with pytest.raises(AlreadyDone), unique:
         fails()
     place.clock.move_to(begin + 595)

@@ -159,7 +159,7 @@ class Client(DirectBackend):
         return self
 
     def stop(self, *, timeout: float | None = None) -> None:
-        """Nothing runs."""
+        """Do nothing: no task is running."""
 
     @property
     def stored(self) -> list[str]:

@@ -194,7 +194,7 @@ def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
 
 
 class Moved(Client):
-    """Background tasks run in a thread, and check for events when the test tells them to."""
+    """Background tasks run in a thread and check for events when the test triggers them."""
 
     def __init__(self, place: Place, number: int) -> None:
         super().__init__(place, number)

@@ -28,7 +28,7 @@ class Handle:
         self.program = program
 
     def stop(self) -> None:
-        """It does not run."""
+        """Do nothing: the task is not running."""
 
 
 class Client(DirectBackend):
@@ -55,7 +55,7 @@ def addresses(view: Any) -> list[str]:
 
 
 def catches_up(view: Any) -> None:
-    """What the background task would see now."""
+    """Return the state that the background task would see now."""
     following = view._following
     following.follower.move(view._client._backend)
     try:

@@ -8,7 +8,7 @@ from tests.support.waiting import until
 
 
 async def count(stage: Stage) -> None:
-    """Increment the counter until told to stop, and report the number of increments."""
+    """Increment the counter until instructed to stop, and report the number of increments."""
     counter = stage.client.counter(stage.name)
     for _ in range(20):
         await stage.do(counter.add())

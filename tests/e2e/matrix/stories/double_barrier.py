@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def member(stage: Stage) -> None:
-    """Enter the barrier, and leave it when told to."""
+    """Enter the barrier, and leave it on request."""
     barrier = stage.client.double_barrier(stage.name, 2, ttl=TTL)
     stage.say("comes")
     await stage.do(barrier.enter())

@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 
 async def work(stage: Stage) -> None:
-    """Participate until told to stop."""
+    """Participate until instructed to stop."""
 
     def ran() -> None:
         stage.say("ran")

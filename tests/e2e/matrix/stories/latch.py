@@ -16,7 +16,7 @@ async def wait(stage: Stage) -> None:
 
 
 async def count(stage: Stage) -> None:
-    """Count down, and exit when told to."""
+    """Count down, and exit on request."""
     left = await stage.do(stage.client.latch(stage.name, COUNT).count_down())
     stage.say(f"left {left}")
     await stage.next_command()

@@ -14,7 +14,7 @@ def one_more(found: Any) -> str:
 
 
 async def add(stage: Stage) -> None:
-    """Increment on request, or hang in the middle of a transaction if told to."""
+    """Increment on request, or hang in the middle of a transaction if instructed to."""
     while word := await stage.next_command():
 
         def blocking(txn: Any, word: str = word) -> str:

@@ -1,4 +1,4 @@
-"""Work that one process runs at a time."""
+"""Work that runs in one process at a time."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
