@@ -67,7 +67,7 @@ def test_a_lock_loads_no_other_recipe():
     loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
     families = {name.split(".")[3] for name in loaded if name.startswith("coord.recipes._blocking.")}
     assert families == {"_base", "_methods", "locks"}
-    assert "pydantic" not in loaded
+    assert not loaded & {"tenacity", "pydantic"}
 
 
 def test_the_server_loads_no_client():
