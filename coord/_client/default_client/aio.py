@@ -70,8 +70,16 @@ def discard_ended_loops() -> None:
                 left._core.closed = True  # suppresses the unclosed-client warning
 
 
-# Applications are not expected to close a default client, so it must not be reported as unclosed at exit.
-at_exit(ExitStage.CLOSE_CLIENTS, discard_ended_loops)
+def _mark_closed_at_exit() -> None:
+    """Suppress the unclosed-client warning, because applications are not expected to close a default client."""
+    # The clients stay referenced: the garbage collector could finalize their sockets first, which also warns.
+    for loop, clients in list(loop_clients.items()):
+        if loop.is_closed():
+            for client in list(clients.values()):
+                client._core.closed = True
+
+
+at_exit(ExitStage.CLOSE_CLIENTS, _mark_closed_at_exit)
 
 
 def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
