@@ -69,7 +69,7 @@ class HasKeeper(Protocol):
 class BackendBase(Backend):
     """Implements `Backend`. Subclasses define how to wait and how to send requests."""
 
-    timeout: float | None = 5.0
+    timeout: float | None = 5.0  # pyright: ignore[reportIncompatibleMethodOverride]  # read-only for recipes
     """See `Backend.timeout`."""
 
     _hub: Hub
@@ -114,7 +114,7 @@ class BackendBase(Backend):
     def _start_keeper(self) -> None:
         """Ensure that the keeper is running."""
 
-    now = staticmethod(clock.now)
+    now = staticmethod(clock.now)  # pyright: ignore[reportAssignmentType]  # a method would add a call
     """See `Backend.now`."""
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:

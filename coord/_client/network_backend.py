@@ -61,9 +61,7 @@ class _NetworkBackend(BackendBase):
         self._closing = OneShotEvent()
         self._stop = OneShotEvent()  # see `BlockingBackend.scoped`
         self._hub: Any = self._new_hub(connection, namespace)
-        self._keeper: KeeperThread = KeeperThread(
-            connection.core.settings, self._history, namespace=namespace, revive=revive
-        )
+        self._keeper: Any = KeeperThread(connection.core.settings, self._history, namespace=namespace, revive=revive)
         weakref.finalize(self, self._keeper.stop).atexit = False
         weakref.finalize(self, self._hub.abandon).atexit = False
 

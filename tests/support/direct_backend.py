@@ -71,8 +71,8 @@ class DirectBackend(BackendBase):
         while_waiting: Called whenever a coroutine waits, before the clock advances.
     """
 
-    healthy = True
-    history_lost_at = -math.inf
+    healthy: Any = True
+    history_lost_at: Any = -math.inf
 
     def __init__(self, place: Place, number: int) -> None:
         self.place = place

@@ -56,8 +56,8 @@ def _suspend(waiter: Waiter) -> Generator[Waiter, None, None]:
 class SimBackend(BackendBase):
     """See `coord._core.backend.Backend`. Every wait suspends the current coroutine until the world resumes it."""
 
-    healthy = True
-    history_lost_at = -math.inf
+    healthy: Any = True
+    history_lost_at: Any = -math.inf
 
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
