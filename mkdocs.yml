@@ -12,7 +12,6 @@ theme:
     - content.code.copy
     - content.tabs.link
     - navigation.footer
-    - navigation.indexes
     - navigation.path
     - navigation.sections
     - navigation.top

@@ -26,6 +26,7 @@ PAGES = {
 
 SECTIONS = ("attributes", "description", "examples", "parameters", "raises", "returns", "yields")
 SIGNATURES_ONLY = {f"show_docstring_{section}": False for section in SECTIONS}
+EXCEPTION = {"members": False, "inherited_members": False, "show_bases": True, "merge_init_into_class": False}
 
 
 def public_paths() -> dict[tuple[str, str], list[str]]:
@@ -85,22 +86,12 @@ def asyncio_api() -> str:
 
 def exceptions() -> str:
     """Return the entries of all exceptions. The bare name is an alias too, because Raises sections use it."""
-    return "\n".join(
-        entry(
-            [*paths, name],
-            members=False,
-            inherited_members=False,
-            show_bases=True,
-            merge_init_into_class=False,
-            show_root_full_path=False,
-        )
-        + f"\n{_facts(getattr(errors, name))}\n"
-        for (module, name), paths in public_paths().items()
-        if module == errors.__name__
-    )
+    shown = {name: paths for (module, name), paths in public_paths().items() if module == errors.__name__}
+    return "\n".join(f"{entry([*paths, name], **EXCEPTION)}\n{_facts(name)}\n" for name, paths in shown.items())
 
 
-def _facts(kind: type) -> str:
+def _facts(name: str) -> str:
+    kind = getattr(errors, name)
     if not issubclass(kind, errors.CoordError):
         return ""
     return f"`retryable = {kind.retryable}`, `outcome_known = {kind.outcome_known}`"
