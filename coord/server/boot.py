@@ -173,16 +173,7 @@ def _assemble(
         discard_membership_changes(recovered, backend.applied[0])
         remove_other_members(state, identity.member_id)
         backend.seal(*backend.applied)
-    raft: RaftDriver = make_raft_driver(
-        identity.member_id,
-        recovered,
-        backend.applied[0],
-        conf_state_of(state.members.list()),
-        first_term=FIRST_TERM,
-        election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
-        catch_up=config.snapshot_catchup_entries,
-        randrange=environment.random.randrange,
-    )
+    raft: RaftDriver = _make_raft(config, environment, recovered, backend, state)
     log_writer: LogWriter = MemoryLogWriter(metrics)
     disk = None
     if storage is not None:
@@ -205,18 +196,6 @@ def _assemble(
         directory, map_size = storage.directory, default_map_size(config.quota_bytes)
         incoming = IncomingSnapshot(environment.files, directory.incoming, encode_identity(identity), map_size)
         disk = Disk(directory, storage.backend, flusher, incoming)
-    limits = Limits(config.request_timeout_s, config.max_request_bytes, slow_apply=config.warning_apply_ms / 1000)
-    # Free pages do not count, because the database reuses them before growing. The file never shrinks, so a server that
-    # was once full would otherwise stay full no matter how much is deleted and compacted.
-    quota = Quota(config.quota_bytes, max_cost(config.max_request_bytes), lambda: backend.size_in_use, raise_alarm)
-    admission = Admission(
-        log_writer,
-        limits,
-        lagging=lambda: disk is not None and (disk.backend.lagging or disk.flusher.lagging),
-        alarmed=lambda: bool(state.alarms) and state.alarms.is_set(NOSPACE),
-        over_quota=quota.exceeded_by if config.quota_bytes else lambda body: False,
-        on_no_space=raise_alarm,
-    )
     guard = VersionGuard(
         identity.member_id,
         state.members,
@@ -228,7 +207,7 @@ def _assemble(
         raft,
         state,
         log_writer,
-        admission,
+        _make_admission(config, backend, state, log_writer, disk, raise_alarm),
         loop=loop,
         environment=environment,
         applied=backend.applied,
@@ -265,3 +244,40 @@ def _make_state(
         state.members.put(MemberMessage(ID=identity.member_id, peerURLs=peers))
         backend.seal(*backend.applied)
     return state
+
+
+def _make_raft(
+    config: ServerConfig, environment: Environment, recovered: Recovered, backend: Backend, state: StateMachine
+) -> RaftDriver:
+    return make_raft_driver(
+        recovered.metadata.member_id,
+        recovered,
+        backend.applied[0],
+        conf_state_of(state.members.list()),
+        first_term=FIRST_TERM,
+        election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
+        catch_up=config.snapshot_catchup_entries,
+        randrange=environment.random.randrange,
+    )
+
+
+def _make_admission(
+    config: ServerConfig,
+    backend: Backend,
+    state: StateMachine,
+    log_writer: LogWriter,
+    disk: Disk | None,
+    raise_alarm: Callable[[], None],
+) -> Admission:
+    limits = Limits(config.request_timeout_s, config.max_request_bytes, slow_apply=config.warning_apply_ms / 1000)
+    # Free pages do not count, because the database reuses them before growing. The file never shrinks, so a server that
+    # was once full would otherwise stay full no matter how much is deleted and compacted.
+    quota = Quota(config.quota_bytes, max_cost(config.max_request_bytes), lambda: backend.size_in_use, raise_alarm)
+    return Admission(
+        log_writer,
+        limits,
+        lagging=lambda: disk is not None and (disk.backend.lagging or disk.flusher.lagging),
+        alarmed=lambda: bool(state.alarms) and state.alarms.is_set(NOSPACE),
+        over_quota=quota.exceeded_by if config.quota_bytes else lambda body: False,
+        on_no_space=raise_alarm,
+    )

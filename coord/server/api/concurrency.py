@@ -108,7 +108,7 @@ class ConcurrencyApi:
         leader = _leader_of(request)
         lease = await self._lease(ctx, leader.lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=leader.key, value=request.value, lease=lease))
-        changed = await self._if_created(ctx, leader.key, leader.rev, [put])
+        changed = await self._kv.txn(ctx, _if_created(leader.key, leader.rev, [put]))
         if not changed.succeeded:
             raise Refused(_NOT_LEADER)
         return election_pb2.ProclaimResponse(header=changed.header)
@@ -120,7 +120,7 @@ class ConcurrencyApi:
             Refused: If the request has no leader key.
         """
         leader = _leader_of(request)
-        resigned = await self._if_created(ctx, leader.key, leader.rev, [_delete(leader.key)])
+        resigned = await self._kv.txn(ctx, _if_created(leader.key, leader.rev, [_delete(leader.key)]))
         return election_pb2.ResignResponse(header=resigned.header)
 
     async def leader(self, ctx: Context, request: election_pb2.LeaderRequest) -> election_pb2.LeaderResponse:
@@ -194,7 +194,7 @@ class ConcurrencyApi:
         key = b"%b/%x" % (name, lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, lease=lease))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
-        entered = await self._if_created(ctx, key, 0, [put], [get])
+        entered = await self._kv.txn(ctx, _if_created(key, 0, [put], [get]))
         if entered.succeeded:
             return entered, mvcc_pb2.KeyValue(key=key, value=value, create_revision=entered.header.revision)
         return entered, entered.responses[0].response_range.kvs[0]
@@ -227,20 +227,8 @@ class ConcurrencyApi:
         except BaseException:
             # The call may have been cancelled, so the deletion cannot be awaited. The replica completes it regardless.
             with suppress(Refused):
-                self._kv.txn(ctx, _txn(own.key, own.create_revision, [_delete(own.key)]))
+                self._kv.txn(ctx, _if_created(own.key, own.create_revision, [_delete(own.key)]))
             raise
-
-    async def _if_created(
-        self,
-        ctx: Context,
-        key: bytes,
-        revision: int,
-        success: list[rpc_pb2.RequestOp],
-        failure: list[rpc_pb2.RequestOp] | None = None,
-    ) -> rpc_pb2.TxnResponse:
-        """Run a transaction that succeeds if the key was created at this revision. 0 means it must not exist."""
-        response: rpc_pb2.TxnResponse = await self._kv.txn(ctx, _txn(key, revision, success, failure))
-        return response
 
     async def _oldest(self, ctx: Context, name: bytes) -> rpc_pb2.RangeResponse:
         key, range_end = _below(name)
@@ -287,8 +275,9 @@ def _delete(key: bytes) -> rpc_pb2.RequestOp:
     return rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key))
 
 
-def _txn(
+def _if_created(
     key: bytes, revision: int, success: list[rpc_pb2.RequestOp], failure: list[rpc_pb2.RequestOp] | None = None
 ) -> rpc_pb2.TxnRequest:
+    """Return a transaction that succeeds if the key was created at this revision. 0 means it must not exist."""
     compare = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.CREATE, create_revision=revision)
     return rpc_pb2.TxnRequest(compare=[compare], success=success, failure=failure)

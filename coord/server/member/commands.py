@@ -7,6 +7,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from coord.server.mvcc.records import varint
 from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.runtime.invariant import invariant
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
@@ -121,11 +122,7 @@ def etcd_size(envelope: Envelope, request_id: int) -> int:
     field = envelope.WhichOneof("body")
     invariant(field is not None, "the envelope has no body")
     body: int = getattr(envelope, str(field)).ByteSize()
-    header = 1 + _varint(request_id)
+    header = 1 + len(varint(request_id))
     if envelope.user:
-        header += 2 + len(envelope.user.encode()) + 1 + _varint(envelope.auth_revision)
-    return 1 + _varint(body) + body + _HEADER_TAG + header
-
-
-def _varint(number: int) -> int:
-    return max(1, (number.bit_length() + 6) // 7)
+        header += 2 + len(envelope.user.encode()) + 1 + len(varint(envelope.auth_revision))
+    return 1 + len(varint(body)) + body + _HEADER_TAG + header

@@ -3,6 +3,8 @@
 import struct
 from typing import Final, NamedTuple
 
+from coord._wire.mvcc_pb2 import KeyValue
+
 TOMBSTONE: Final = b"t"
 REVISION_KEY_LEN: Final = 17
 _TOMBSTONE_BYTE: Final = TOMBSTONE[0]
@@ -95,17 +97,8 @@ class Record(NamedTuple):
 
 def decode_record(data: bytes) -> Record:
     """Decode all fields of a stored record."""
-    key, create, mod, version, at = _decode_head(data)
-    value = b""
-    lease = 0
-    end = len(data)
-    if at < end and data[at] == 0x2A:
-        length, at = read_varint(data, at + 1)
-        value = data[at : at + length]
-        at += length
-    if at < end:
-        lease = _signed(read_varint(data, at + 1)[0])
-    return Record(key, create, mod, version, value, lease)
+    kv = KeyValue.FromString(data)
+    return Record(kv.key, kv.create_revision, kv.mod_revision, kv.version, kv.value, kv.lease)
 
 
 def record_key(data: bytes) -> bytes:
@@ -124,23 +117,11 @@ def record_key(data: bytes) -> bytes:
 
 def without_value(data: bytes, *, lease: bool) -> bytes:
     """Return the record without its value, and without its lease unless `lease` is true."""
-    at = _decode_head(data)[4]
+    kv = KeyValue.FromString(data)
+    kv.value = b""
     if not lease:
-        return data[:at]
-    if at == len(data) or data[at] != 0x2A:
-        return data
-    length, start = read_varint(data, at + 1)
-    return data[:at] + data[start + length :]
-
-
-def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
-    """Return the key, create revision, version and lease, which are needed to rebuild the index and lessor."""
-    key, create, _, version, at = _decode_head(data)
-    end = len(data)
-    if at < end and data[at] == 0x2A:
-        length, at = read_varint(data, at + 1)
-        at += length
-    return key, create, version, _signed(read_varint(data, at + 1)[0]) if at < end else 0
+        kv.lease = 0
+    return kv.SerializeToString()
 
 
 def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None = None) -> bytes:
@@ -160,25 +141,5 @@ def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None 
 
 def is_creation(data: bytes) -> bool:
     """Return True if the put that wrote this record created the key."""
-    _, create, mod, _, _ = _decode_head(data)
-    return create == mod
-
-
-def _decode_head(data: bytes) -> tuple[bytes, int, int, int, int]:
-    """Return the key, create revision, mod revision, version and the offset of the remaining fields."""
-    length, at = read_varint(data, 1)
-    key = data[at : at + length]
-    at += length
-    create = mod = version = 0
-    end = len(data)
-    if at < end and data[at] == 0x10:
-        create, at = read_varint(data, at + 1)
-    if at < end and data[at] == 0x18:
-        mod, at = read_varint(data, at + 1)
-    if at < end and data[at] == 0x20:
-        version, at = read_varint(data, at + 1)
-    return key, create, mod, version, at
-
-
-def _signed(number: int) -> int:
-    return number - (1 << 64) if number >> 63 else number
+    kv = KeyValue.FromString(data)
+    return kv.create_revision == kv.mod_revision

@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterator
 from itertools import count, islice
 from typing import Final, TypeAlias
 
+from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
 from coord.server.mvcc.index import KeyIndex
 from coord.server.mvcc.records import (
     REVISION_KEY_LEN,
     TOMBSTONE,
-    decode_metadata,
     encode_record,
     encode_tombstone,
     is_tombstone,
@@ -279,12 +279,12 @@ class Store:
             newest = main_revision(rev_key)
             if not record:  # only bumps the revision (etcdutl snapshot restore --bump-revision)
                 continue
+            kv = KeyValue.FromString(record)
+            key, lease = kv.key, kv.lease
             if len(rev_key) > REVISION_KEY_LEN:
-                key, lease = record_key(record), 0
                 index.load_delete(key, rev_key)
             else:
-                key, create, version, lease = decode_metadata(record)
-                index.load_put(key, rev_key, create, version)
+                index.load_put(key, rev_key, kv.create_revision, kv.version)
             if lease:
                 leases[key] = lease
             elif leases:

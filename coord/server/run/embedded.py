@@ -14,8 +14,8 @@ import shutil
 import threading
 import weakref
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from coord._core.shutdown import ExitStage, at_exit
@@ -96,19 +96,17 @@ class EmbeddedServer:
             LocalServerError: The server could not start.
             ForkedError: This process is a fork of the one that created the object.
         """
-        self._check_process()
+        if os.getpid() != self._pid:
+            raise ForkedError("the embedded server belongs to the parent process; create a new one in the child")
         with self._lock:
             if self._run is not None and not self._run.alive:
                 self._run.stop()  # the server failed: its thread has exited, but its socket directory remains
                 self._run = None
             if self._run is None:
                 home = local_sockets.temporary_directory("coord-")
-                run = _Run(
-                    self._config(f"unix://{home}/s"),
-                    home,
-                    memory=self._path is None,
-                    customize_table=self._customize_table,
-                )
+                config = self._config(f"unix://{home}/s")
+                make_server = partial(Server, config, memory=self._path is None, customize_table=self._customize_table)
+                run = _Run(make_server, config.listen_client_urls[0], home)
                 finalizer = weakref.finalize(self, run.stop)
                 finalizer.atexit = False  # would run too early, before clients revoke their leases
                 _servers.add(self)
@@ -133,9 +131,7 @@ class EmbeddedServer:
         self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
     def _config(self, url: str) -> ServerConfig:
@@ -151,10 +147,6 @@ class EmbeddedServer:
             **self._settings,
         }
         return ServerConfig(**fields)
-
-    def _check_process(self) -> None:
-        if os.getpid() != self._pid:
-            raise ForkedError("the embedded server belongs to the parent process; create a new one in the child")
 
 
 _servers: weakref.WeakSet[EmbeddedServer] = weakref.WeakSet()
@@ -174,14 +166,10 @@ class _Run:
     It has no reference to its `EmbeddedServer`, whose finalizer stops it.
     """
 
-    def __init__(
-        self, config: ServerConfig, home: str, *, memory: bool, customize_table: Callable[[Table], None] | None
-    ) -> None:
-        self.url = config.listen_client_urls[0]
-        self._config = config
+    def __init__(self, make_server: Callable[[], Server], url: str, home: str) -> None:
+        self.url = url
+        self._make_server = make_server
         self._home = home
-        self._memory = memory
-        self._customize_table = customize_table
         self._pid = os.getpid()
         self._ready = threading.Event()
         self._failure: BaseException | None = None
@@ -239,7 +227,7 @@ class _Run:
 
     async def _serve(self) -> None:
         self.loop = asyncio.get_running_loop()
-        server = self._server = Server(self._config, memory=self._memory, customize_table=self._customize_table)
+        server = self._server = self._make_server()
         try:
             await server.start()
             self._ready.set()

@@ -19,28 +19,18 @@ class IdleGarbageCollector:
     Young objects are collected as usual.
     """
 
-    def __init__(
-        self,
-        calls: Callable[[], int],
-        *,
-        collect: Callable[[], object] = gc.collect,
-        counts: Callable[[], tuple[int, int, int]] = gc.get_count,
-        now: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, calls: Callable[[], int]) -> None:
         """`calls` returns the number of calls that the server has received so far."""
         self._calls = calls
-        self._collect = collect
-        self._counts = counts
-        self._now = now
         self._last_calls = calls()
-        self._last = now()
+        self._last = time.monotonic()
 
     def check(self) -> None:
         """Collect if there have been no calls since the last check. Call this every `GC_CHECK_SECONDS`."""
-        calls, now = self._calls(), self._now()
+        calls, now = self._calls(), time.monotonic()
         idle, self._last_calls = calls == self._last_calls, calls
-        if (idle and self._counts()[2]) or now - self._last > GC_MAX_INTERVAL:
-            self._collect()
+        if (idle and gc.get_count()[2]) or now - self._last > GC_MAX_INTERVAL:
+            gc.collect()
             self._last = now
 
 

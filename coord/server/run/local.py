@@ -63,7 +63,7 @@ class LocalServerFiles:
         if handle is None:
             return False
         # A client may have connected since the last idle check without having sent a request yet.
-        if server.connections or server.leases:
+        if not server.is_idle():
             unlock(handle)
             return False
         self.socket.unlink(missing_ok=True)

@@ -48,20 +48,16 @@ def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = No
     except OSError as error:
         sys.stderr.write(f"cannot open the log output: {error}\n")
         return 1
+    sys.setswitchinterval(_SWITCH_SECONDS)
+    processes.raise_file_limit()
     try:
-        code, ended_by = _run(config, on_idle)
+        code, ended_by = event_loops.run(_serve(config, on_idle), prefer_uvloop=True)
     finally:
         logs.release(handlers)
         sys.stderr.flush()
     if ended_by is not None:
         processes.exit_by_signal(ended_by)
     return code
-
-
-def _run(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:
-    sys.setswitchinterval(_SWITCH_SECONDS)
-    processes.raise_file_limit()
-    return event_loops.run(_serve(config, on_idle), prefer_uvloop=True)
 
 
 async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:

@@ -36,10 +36,6 @@ def _seconds() -> Histogram:
     return Histogram(_SECONDS)
 
 
-def _counts() -> Histogram:
-    return Histogram(_COUNTS)
-
-
 class Appends:
     """The append messages that this member has sent to one follower.
 
@@ -87,7 +83,7 @@ class Metrics:
     fsync_seconds: Histogram = field(default_factory=_seconds)
     flush_seconds: Histogram = field(default_factory=_seconds)
     loop_lag_seconds: Histogram = field(default_factory=_seconds)
-    batch_entries: Histogram = field(default_factory=_counts)
+    batch_entries: Histogram = field(default_factory=lambda: Histogram(_COUNTS))
 
 
 def process_numbers() -> dict[str, float]:

@@ -137,7 +137,7 @@ class LmdbBackend:
         invariant((index, term) >= self.applied, "the sealed position regressed", index=index, before=self.applied)
         for overlay in self._overlays.values():
             fresh = overlay.fresh
-            if fresh.keys or fresh.deleted:  # inlined because it runs for every entry and bucket
+            if fresh.keys or fresh.deleted:  # most entries change only one bucket
                 overlay.seal()
         self._sealed_bytes += self._fresh_bytes
         self._fresh_bytes = 0

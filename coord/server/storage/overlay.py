@@ -116,13 +116,10 @@ class BucketOverlay:
 
     def seal(self) -> None:
         """Move the fresh changes to the sealed layer."""
-        fresh = self.fresh
-        if not (fresh.values or fresh.deleted):
-            return
         if self.sealed.keys or self.sealed.deleted:
-            self.sealed.merge(fresh)
+            self.sealed.merge(self.fresh)
         else:
-            self.sealed = fresh
+            self.sealed = self.fresh
         self.fresh = Layer()
 
     def freeze(self) -> Layer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
@@ -33,28 +33,20 @@ def read_chunks(
     `transaction()` is called for each chunk and no cursor stays open across a `yield`, because the read transaction may
     be renewed between chunks.
     """
-    after: bytes | None = None
-    while True:
-        chunk = _read_chunk(transaction(), database, start, after)
-        if not chunk:
-            return
-        after = chunk[-1][0]
-        if end is not None and after >= end:
+    while chunk := _read_chunk(transaction(), database, start):
+        last = chunk[-1][0]
+        if end is not None and last >= end:
             del chunk[bisect_left(chunk, end, key=_KEY) :]
             if chunk:
                 yield chunk
             return
+        start = last + b"\0"
         yield chunk
 
 
-def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: bytes, after: bytes | None) -> list[Pair]:
+def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: bytes) -> list[Pair]:
     with transaction.cursor(database) as cursor:
-        if after is None:
-            found = cursor.set_range(start) if start else cursor.first()
-        else:
-            found = cursor.set_range(after)
-            if found and cursor.key() == after:
-                found = cursor.next()
+        found = cursor.set_range(start) if start else cursor.first()
         chunk: list[Pair] = []
         size = 0
         for pair in islice(cursor.iternext(), CHUNK if found else 0):
@@ -109,18 +101,9 @@ class DatabaseReader:
         """Return the value for `key`, or None if it does not exist."""
         return self._transaction.get(key, db=self._databases[bucket])
 
-    def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the values for `keys`, in order.
-
-        Raises:
-            InvariantBroken: If a key is missing.
-        """
-        return read_many(self._transaction, self._databases[bucket], keys)
-
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[Pair]:
         """Yield pairs with start <= key < end in key order."""
-        for chunk in self.chunks(bucket, start, end):
-            yield from chunk
+        return chain.from_iterable(self.chunks(bucket, start, end))
 
     def chunks(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[list[Pair]]:
         """Like `scan`, but yield lists of pairs."""

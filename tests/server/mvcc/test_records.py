@@ -10,7 +10,6 @@ from coord.server.mvcc.records import (
     REVISION_KEY_LEN,
     TOMBSTONE,
     Record,
-    decode_metadata,
     decode_record,
     encode_event,
     encode_record,
@@ -49,7 +48,6 @@ def test_fields_are_read_back(kv):
     ).SerializeToString()
     assert decode_record(data) == Record(key, create, mod, version, value, lease)
     assert record_key(data) == key
-    assert decode_metadata(data) == (key, create, version, lease)
     stripped = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, lease=lease)
     assert without_value(data, lease=True) == stripped.SerializeToString()
     stripped.lease = 0

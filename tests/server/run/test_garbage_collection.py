@@ -2,32 +2,38 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import pytest
+
+from coord.server.run import garbage_collection
 from coord.server.run.garbage_collection import GC_MAX_INTERVAL, IdleGarbageCollector
 
 
 class Bench:
-    def __init__(self) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls = self.old = self.collected = 0
         self.now = 0.0
-        self.collector = IdleGarbageCollector(
-            lambda: self.calls, collect=self.collect, counts=lambda: (0, 0, self.old), now=lambda: self.now
-        )
+        gc = SimpleNamespace(collect=self.collect, get_count=lambda: (0, 0, self.old))
+        monkeypatch.setattr(garbage_collection, "gc", gc)
+        monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(monotonic=lambda: self.now))
+        self.collector = IdleGarbageCollector(lambda: self.calls)
 
     def collect(self) -> None:
         self.collected += 1
         self.old = 0
 
 
-def test_an_idle_server_collects_once() -> None:
-    bench = Bench()
+def test_an_idle_server_collects_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(monkeypatch)
     bench.old = 3
     for _ in range(5):
         bench.collector.check()
     assert bench.collected == 1
 
 
-def test_a_busy_server_does_not_collect() -> None:
-    bench = Bench()
+def test_a_busy_server_does_not_collect(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(monkeypatch)
     bench.old = 3
     for _ in range(5):
         bench.calls += 1
@@ -37,8 +43,8 @@ def test_a_busy_server_does_not_collect() -> None:
     assert bench.collected == 1
 
 
-def test_a_server_that_is_never_idle_collects_after_an_hour() -> None:
-    bench = Bench()
+def test_a_server_that_is_never_idle_collects_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(monkeypatch)
     for _ in range(3):
         bench.calls += 1
         bench.now += GC_MAX_INTERVAL / 2 + 1

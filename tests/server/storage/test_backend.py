@@ -192,13 +192,13 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
     def read() -> None:
         found.append(reader.applied)
         found.append([int.from_bytes(key, "big") for key, _ in reader.scan(KEY)])
-        found.append((reader.get(KEY, _key(5)), reader.get(KEY, _key(15)), reader.get_many(KEY, [_key(1)])))
+        found.append((reader.get(KEY, _key(5)), reader.get(KEY, _key(15))))
         reader.close()
 
     worker = threading.Thread(target=read)
     worker.start()
     worker.join()
-    assert found == [(1, 1), list(range(10)), (b"v5", None, [b"v1"])]
+    assert found == [(1, 1), list(range(10)), (b"v5", None)]
     with backend.database_reader() as later:
         assert (later.applied, sum(map(len, later.chunks(KEY)))) == ((3, 1), 30)
 
@@ -362,6 +362,15 @@ def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBacken
     with backend.database_reader() as reader:
         chunks = [[key[-1] for key, _ in chunk] for chunk in reader.chunks(KEY)]
     assert chunks == [[0, 1], [2, 3], [4]]
+
+
+def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend) -> None:
+    keys = [bytes([number]) * 511 for number in range(3)]
+    for key in keys:
+        backend.put(KEY, key, bytes(CHUNK_BYTES))
+    backend.seal(1, 1)
+    backend.flush()
+    assert [key for key, _ in backend.scan(KEY)] == keys
 
 
 def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_path: Path) -> None:
