@@ -46,4 +46,4 @@ RECIPES: Final = {
 }
 
 DECORATORS: Final = {"election", "every", "once", "service", "synchronized", "unique"}
-"""Recipes that are applied when a module is imported. Their functions look up the default client on each use."""
+"""Recipes used as decorators at import time. Their functions look up the default client on each use."""

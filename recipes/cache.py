@@ -1,8 +1,8 @@
 """A local cache of a key or key range, kept current by a watch. It always reflects one complete revision.
 
 A watch reports nothing for revisions outside its range, so a cache waiting for a revision cannot tell whether it is
-current or an event is in flight. `CacheMirror.confirm` decides this with one small read: if the key count is unchanged
-and no key is newer than the cached revision, nothing has changed.
+current or an event is in flight. `CacheMirror.confirm` determines this with one small read: if the key count is
+unchanged and no key is newer than the cached revision, nothing has changed.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class CacheChange:
 
     Attributes:
         key: The key.
-        before: Its previous state; None if it did not exist.
-        after: Its new state; None if it was deleted.
+        before: The key's previous state; None if it did not exist.
+        after: The key's new state; None if it was deleted.
         revision: The revision at which the change was observed.
     """
 
@@ -71,7 +71,7 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
     async def confirm(self, retrier: Retrier) -> bool:
         """Advance to the store's revision if the cached state is still valid. False means that an event is in flight.
 
-        If the newest key is no later than the cached revision, no key has been written since. If the count also
+        If the newest key is not newer than the cached revision, no key has been written since. If the count also
         matches, none has been deleted.
         """
         newest = Get(self._start, self._end, limit=1, order=Order.DESCEND, target=Target.MOD, keys_only=True)
@@ -97,8 +97,8 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
     """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
-    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
-    the existing keys, then every change.
+    lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
+    yields the existing keys, then every change.
 
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
@@ -106,7 +106,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty.
+        UsageError: If `key` is empty and ``prefix=False``.
 
     Example:
         >>> import coord
@@ -159,7 +159,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         return len(self._mirror._values)
 
     async def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
-        """Return a key, or None if it does not exist. With `at_least`, wait for that revision first.
+        """Return a key's `KeyValue`, or None if it does not exist. With `at_least`, first wait for that revision.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.
@@ -171,7 +171,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         return self._mirror._values.get(to_bytes(key))
 
     async def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
-        """Wait until the cache has reached `revision`, such as that of a write, and return a snapshot.
+        """Wait until the cache has reached `revision`, such as the revision of a write, and return a snapshot.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.

@@ -1,7 +1,7 @@
 """Leader election across threads, tasks, processes and machines.
 
-Each candidate is a key under the election's name. The oldest leads until it resigns or its lease expires. Go's
-``concurrency.Election`` and ``etcdctl elect`` use the same layout and can take part.
+Each candidate is a key under the election's name. The oldest candidate is the leader until it resigns or its lease
+expires. Go's ``concurrency.Election`` and ``etcdctl elect`` use the same layout and can participate.
 
 Lost leadership is never restored silently. Only `leader_only` and `transitions` campaign again.
 """
@@ -104,12 +104,12 @@ class Candidate:
 
     @property
     def owner(self) -> OwnerInfo:
-        """The candidate's process, if it campaigned without a value."""
+        """The candidate's process, if the candidate campaigned without a value."""
         return parse_owner(self.value)
 
     @property
     def can_requeue(self) -> bool:
-        """Whether the candidate rejoins the queue when its key is deleted. Go's candidates would not notice."""
+        """Whether the candidate rejoins the queue when its key is deleted. Go candidates do not detect the deletion."""
         return _COORD_CANDIDATE.fullmatch(self.id.encode()) is not None
 
 
@@ -166,15 +166,15 @@ class LeadershipBase(GuardBase):
         return LeaseState.UNSURE if self._suspended and found is LeaseState.HELD else found
 
     def remaining(self) -> float:
-        """Return the seconds for which leadership is guaranteed, which is 0 during a transfer."""
+        """Return the number of seconds for which leadership is guaranteed, or 0 during a transfer."""
         return 0.0 if self._suspended else super().remaining()
 
     def check(self) -> None:
-        """Verify that this guard is still the leader.
+        """Verify that this guard still holds leadership.
 
         Raises:
             LeadershipLost: If leadership was lost.
-            NotOwner: If the leader resigned, or is transferring leadership.
+            NotOwner: If the leader has resigned or is transferring leadership.
         """
         super().check()
         if self._suspended:
@@ -188,8 +188,8 @@ class LeadershipBase(GuardBase):
 class AsyncLeadership(LeadershipBase, AsyncGuard):
     """The guard of a leader: ``async with election.lead() as leader: ...``.
 
-    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, a loss also cancels the
-    block. Work that depends on leadership should stop when `ended` is set.
+    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, losing leadership also
+    cancels the block. Work that depends on leadership should stop when `ended` is set.
     """
 
     async def proclaim(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -209,7 +209,7 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
         await run_async(LeadershipTransfer(self, to, timeout).complete())
 
     async def resign(self) -> bool:
-        """Give up leadership. Return False if it had already ended."""
+        """Resign leadership. Return False if it had already ended."""
         return await run_async(self._release())
 
 
@@ -220,8 +220,8 @@ class LeadershipTransfer:
     """Transfers leadership to one candidate atomically.
 
     One transaction deletes the keys of the leader and of all candidates ahead of the target, provided that the leader
-    and the target still exist. coord's candidates then rejoin at the end of the queue. Go's do not, so the transfer
-    waits for them to leave.
+    and the target still exist. coord candidates then rejoin at the end of the queue. Go candidates do not, so the
+    transfer waits for them to leave.
     """
 
     def __init__(self, guard: LeadershipBase, to: Candidate | str | bytes, timeout: Timeout) -> None:
@@ -382,7 +382,7 @@ class Observer(Mirror[Leader | None]):
 
 
 class RoleReport(enum.Enum):
-    """The six role reports of `AsyncElection.transitions`."""
+    """The six kinds of role report that `AsyncElection.transitions` yields."""
 
     FIRST_LEADER = "first run as leader"
     FIRST_FOLLOWER = "first run as follower"
@@ -393,7 +393,7 @@ class RoleReport(enum.Enum):
 
     @property
     def leads(self) -> bool:
-        """Whether this is one of the three leader reports."""
+        """Whether this report means that the candidate is the leader."""
         return self in (RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.TURNED_LEADER)
 
 
@@ -402,7 +402,7 @@ class RoleTransition(Generic[L]):
     """A report of this candidate's role.
 
     Attributes:
-        report: The role, and whether it is new.
+        report: The role, and whether it has just changed.
         leader: The leadership guard, or None for a follower.
     """
 
@@ -456,7 +456,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return RoleTransition(report, self._guard)
 
     async def _campaign(self, options: AcquireOptions) -> bool:
-        """Wait for leadership without giving up the place in the queue. Return whether it was won."""
+        """Wait for leadership while keeping the position in the queue. Return whether this candidate was elected."""
         backend = self._backend
         resume = grace_period_end(backend, self._ttl)
         if resume <= backend.now():
@@ -480,7 +480,7 @@ class Candidacy(WaitQueue, Generic[L]):
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
         except (CallTimeout, LockTimeout):
-            raise  # The candidate keeps its place until the next report.
+            raise  # The candidate keeps its position until the next report.
         except BaseException:
             await self._leave_queue()
             raise
@@ -524,7 +524,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return guard.state not in ENDED
 
     async def _wait_for_deletion(self, guard: L, until: float) -> bool:
-        """Return whether the leader's key was deleted, which a leader that never writes would not notice."""
+        """Return whether the leader's key was deleted, which a leader that never writes would otherwise not detect."""
         if self._watch is not None:
             return bool((await self._watch.next(deadline=until, session=guard._session)).events)
         seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
@@ -551,14 +551,14 @@ class Candidacy(WaitQueue, Generic[L]):
 
 
 class LeaderOnly(Protocol[P, R_co]):
-    """A function that was decorated with `AsyncElection.leader_only`."""
+    """A function decorated with `AsyncElection.leader_only`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Campaign, then run the function as the leader."""
         ...
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Call `coord.exit_on_sigterm` and then the function, so that SIGTERM hands over leadership immediately."""
+        """Call `coord.exit_on_sigterm`, then the function, so that leadership is handed over promptly on SIGTERM."""
         ...
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Background:
@@ -571,7 +571,7 @@ class LeaderOnly(Protocol[P, R_co]):
 
 
 class _LeaderOnlyMethod(partial[Any]):
-    """A method whose `run` is bound too. It is a partial so that `inspect` still recognizes a coroutine function."""
+    """A bound method whose `run` is also bound. It is a partial so that `inspect` recognizes a coroutine function."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         if instance is None:
@@ -584,16 +584,17 @@ class _LeaderOnlyMethod(partial[Any]):
 class AsyncElection(AsyncContended[AsyncLeadership]):
     """A leader election: ``async with client.election("cron").lead() as leader: ...``.
 
-    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
-    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` apply to the most recent term won through this object.
+    Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
+    it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
+    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
-        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the length
+            of a term.
         timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
-        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
-            thread.
+        on_lost: Called with the guard if leadership is lost. It runs on the event loop in asyncio, or in a new thread
+            in blocking code.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -633,13 +634,13 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
     @asynccontextmanager
     async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
-        """Campaign on entering a block and resign on leaving it. See `campaign`."""
+        """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         async with await self.campaign(value, timeout=timeout) as leader:
             yield leader
 
     @property
     def leading(self) -> AsyncLeadership | None:
-        """The guard of this object's current leadership, or None."""
+        """The leadership guard if this object is currently the leader, otherwise None."""
         latest = self._won_last
         return latest if latest is not None and latest.remaining() > 0 else None
 
@@ -655,7 +656,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         await self._leadership().proclaim(value, timeout=timeout)
 
     async def resign(self) -> bool:
-        """Give up leadership, so that the next candidate takes over. Return False if this object was not the leader."""
+        """Resign, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and await latest.resign()
 
@@ -720,9 +721,9 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return next(map(as_leader, await self.candidates(timeout=timeout)), None)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
-        """Yield the current leader and then every change, or None while there is no leader.
+        """Yield the current leader and then every change. None means that there is no leader.
 
-        Changes arrive once and in order, even across server restarts, unless the server has compacted them.
+        Each change is yielded once and in order, even across server restarts, unless the server has compacted it.
 
         Raises:
             RequestRefused: If the server denied access to the election.
@@ -742,9 +743,9 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
-        The first report is immediate. More follow when the role changes and after each interval. Stopping the iteration
-        resigns or leaves the queue. The campaign survives server failures; after `HistoryLost` this process remains a
-        follower for at least one TTL.
+        The first report is yielded immediately, and further reports when the role changes and after each interval.
+        Stopping the iteration resigns leadership or leaves the queue. The campaign survives server failures; after
+        `HistoryLost`, this process remains a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -786,14 +787,16 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     ) -> Callable[..., Coroutine[Any, Any, R]]:
         """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 
-        The function receives the guard as its first argument (after ``self`` or ``cls``), and must return when
-        ``leader.ended`` is set. If leadership ends before it returns, the call campaigns and runs it again. Unless the
-        election has a timeout, the campaign survives server failures. ``function.start()`` runs it in the background.
+        The function receives the guard as its first argument (after ``self`` or ``cls``) and must return when
+        ``leader.ended`` is set. If leadership ends before the function returns, the call campaigns again and reruns it.
+        Unless the election has a timeout, the campaign survives server failures. ``function.start()`` runs the function
+        in the background.
 
         The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         async_check_callback(function)
         election_for = self._per_call(function)
@@ -839,7 +842,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
             leader = await run_async(campaign)
-            lost = True  # if it was lost before the block
+            lost = True  # in case it is lost before the block is entered
             try:
                 async with leader:
                     with async_lost_on_close(backend, leader):

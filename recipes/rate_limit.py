@@ -42,7 +42,7 @@ FRESH_SECONDS: Final = 1.0
 """How long the cached state may be used to reject calls without a request."""
 
 MAX_CLOCK_LEAD: Final = 60 * SECOND
-"""If the bucket's clock is further ahead of the local clock than this, it is considered wrong and is set back."""
+"""If the bucket's clock is ahead of the local clock by more than this, it is considered wrong and is set back."""
 
 
 class Rate(NamedTuple):
@@ -162,7 +162,7 @@ class TokenBucket:
         return max(0, self._rate.fill_time - until_full) * self._rate.per_second / SECOND
 
     async def reset(self, deadline: float | None) -> None:
-        """Refill the bucket."""
+        """Refill the bucket to its capacity."""
         await self._backend.txn(Txn(then=(Delete(self._key),)), deadline=deadline)
         self._seen = None
 
@@ -240,11 +240,11 @@ class AsyncRateLimit(Named):
     async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in request order. By default there is no timeout, and 0 does not wait. Tokens are not
-        returned if the wait is interrupted.
+        Callers are served in request order. By default there is no timeout; a timeout of 0 does not wait. Tokens are
+        not refunded if the wait is interrupted.
 
         Raises:
-            WaitTimeout: Immediately, if the tokens would not be available in time. See its `retry_after`.
+            WaitTimeout: If the tokens would not be available in time. It is raised immediately; see its `retry_after`.
             CallTimeout: If the server is unreachable.
             UsageError: If `n` exceeds the burst.
         """
@@ -258,7 +258,7 @@ class AsyncRateLimit(Named):
         await run_async(backend.sleep(until=reservation.ready))
 
     async def try_acquire(self, n: int = 1) -> bool:
-        """Consume `n` tokens if they are available, and return whether they were.
+        """Consume `n` tokens if they are available now, and return whether they were consumed.
 
         Raises:
             CallTimeout: If the server is unreachable. The tokens may have been consumed.

@@ -27,7 +27,7 @@ MAX_BLOCK: Final = 1_000_000
 
 @dataclass
 class _Block:
-    """What the callers of one sequence object share. `seen` may be stale; each reservation compares its revision."""
+    """State shared by callers of one sequence object. `seen` may be stale; each reservation compares its revision."""
 
     mutex: Any
     unused: range = range(0)
@@ -89,7 +89,7 @@ class AsyncIdSequence(Named):
         check_int(n, "n", minimum=1, maximum=MAX_BLOCK)
         retrier, block = self._retrier(timeout), self._block()
         async with block.mutex:
-            # Discard the unused IDs, or the next call would return them after larger ones.
+            # Discard the unused IDs; otherwise the next call would return them after larger ones.
             block.unused = range(0)
             return await self._reserve(block, n, retrier)
 

@@ -86,7 +86,7 @@ class Attempt:
     _retrier: Retrier
     _level: IsolationLevel
     _known: KeyStates
-    _revision: int  # of the first read
+    _revision: int  # the revision of the first read
     reads: dict[bytes, KeyValue | None] = field(default_factory=dict)
     writes: dict[bytes, Put | Delete] = field(default_factory=dict)
     ended: bool = False
@@ -184,8 +184,8 @@ class TransactionRunner(Generic[Result]):
         backend: Sends the requests.
         body: The function.
         level: The isolation level.
-        max_attempts: The maximum number of runs.
-        prefetch: Keys to read in one request before the first run.
+        max_attempts: The maximum number of times to run the function.
+        prefetch: Keys to read in one request before the first attempt.
         chance: Returns a random number between 0 and 1.
     """
 
@@ -254,7 +254,7 @@ def _size_checked(size: int) -> Iterator[None]:
     except RequestRefused as refused:
         if "too many operations" not in str(refused):
             raise
-        raise UsageError(f"{size} keys are more than the server accepts in one transaction", size=size) from refused
+        raise UsageError(f"{size} keys exceed the server's limit for one transaction", size=size) from refused
 
 
 class AsyncTransaction:
@@ -267,7 +267,7 @@ class AsyncTransaction:
         return f"<{type(self).__name__} reads={len(self._attempt.reads)} writes={len(self._attempt.writes)}>"
 
     async def get(self, key: str | bytes) -> KeyValue | None:
-        """Return a key, or None if it does not exist. This transaction's own writes are visible, with revision 0.
+        """Return a key's `KeyValue`, or None if it does not exist. Writes of this transaction appear with revision 0.
 
         Raises:
             CallTimeout: If the server is unreachable.
@@ -304,20 +304,21 @@ async def async_stm(
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> Result:
-    """Run a function as one transaction, and return its result.
+    """Run a function as one transaction and return its result.
 
-    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
-    key that it has read, so it must not have other side effects. If it raises, nothing is written.
+    The function reads and writes through the `Transaction` that it receives. If another client changes a key that the
+    function has read, the function is retried, so it must not have other side effects. If it raises, nothing is
+    written.
 
     Args:
-        fn: The function.
+        fn: The function to run.
         isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
-        timeout: The total time for all runs. The default is the client's timeout.
+        timeout: The total time for all attempts. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If every run had a conflict.
+        TxnConflict: If every attempt had a conflict.
         OutcomeUnknown: If the response to the commit was lost.
         CallTimeout: If the server is unreachable. Nothing was written.
         UsageError: If an argument is invalid, or the transaction has too many keys.

@@ -69,7 +69,7 @@ class TopicMessage:
         topic: The name of the topic.
         value: The payload.
         revision: The revision at which the message was published. Messages are ordered by it.
-        published: The Unix time at which it was published, by the publisher's clock.
+        published: The Unix time at which the message was published, by the publisher's clock.
     """
 
     topic: str
@@ -82,7 +82,7 @@ class TopicMessage:
         """The value decoded as UTF-8.
 
         Raises:
-            UnicodeDecodeError: If it is not UTF-8.
+            UnicodeDecodeError: If the value is not valid UTF-8.
         """
         return self.value.decode()
 
@@ -161,10 +161,10 @@ class Publisher(Named):
             raise UsageError("keep_for must be greater than 0, or None for no limit")
         # Allow 10% more messages than the limit, so that not every publish has to trim.
         self._allowed_excess = 0 if keep is None else max(1, keep // 10)
-        self._count_every = max(1, min(self._allowed_excess, TRIM_BATCH) // 4)  # messages
+        self._count_every = max(1, min(self._allowed_excess, TRIM_BATCH) // 4)  # in messages
         self._published = 0
         # If the next two are stale, a publish fails once, refreshes them and is retried.
-        self._known_revision = 0  # new messages get a later one
+        self._known_revision = 0  # new messages get a later revision
         self._was_trimmed = False
         self._oldest = 0.0  # when the oldest message was published; 0 if unknown
 
@@ -180,7 +180,7 @@ class Publisher(Named):
                 await self._trim_if_needed(retrier, result.range(1).count if count else 0)
                 return result.header.revision
             message, trimmed = result.range(0).first, result.range(1).first
-            if message is not None:  # An earlier attempt has published it.
+            if message is not None:  # An earlier attempt has already published the message.
                 return message.create_revision
             if unknown and self._keys.parse_trimmed(trimmed) > known_revision:
                 raise OutcomeUnknown("the message may have been published and has already been trimmed")
@@ -246,7 +246,7 @@ class Publisher(Named):
 
 
 class Reader:
-    """Reads the messages of one topic in order, from revision `start`. 0 means all, and None only new ones."""
+    """Reads a topic's messages in order, from revision `start`. 0 means all messages; None means only new ones."""
 
     _page_size = PAGE_SIZE
     _opened = _closed = False
@@ -263,7 +263,7 @@ class Reader:
     def position(self) -> int | None:
         """The `from_revision` at which a later subscription would resume; None if it is not known yet.
 
-        Store it after processing a message, so that no message is lost if the process exits.
+        Save this value after processing a message, so that no message is lost if the process exits.
         """
         return self._buffer[0].revision if self._buffer else self._next_revision
 
@@ -373,7 +373,8 @@ class AsyncSubscription(Reader):
         Raises:
             WaitTimeout: If no message arrives in time.
             MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
-            HistoryLost: If the cluster was replaced or restored. The next call starts with its retained messages.
+            HistoryLost: If the cluster was replaced or restored. The next call starts with the messages that it has
+                retained.
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
         """
@@ -417,7 +418,7 @@ class AsyncSubscription(Reader):
         await self.close()
 
     async def close(self) -> None:
-        """Close the subscription and stop any iteration over it. Closing twice is harmless."""
+        """Close the subscription and stop any iteration over it. Calling this again has no effect."""
         self._closed = True
         self._stop_watching()
 
@@ -433,7 +434,7 @@ class AsyncTopic(Publisher):
 
     Args:
         name: The name of the topic.
-        keep: The minimum number of messages to retain; None for all.
+        keep: The minimum number of messages to retain; None to retain all of them.
         keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:

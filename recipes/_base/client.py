@@ -43,7 +43,7 @@ class Background(Protocol):
         """Wait for the task to finish. Awaitable in asyncio.
 
         Raises:
-            CallTimeout: If it is still running.
+            CallTimeout: If the task is still running when the timeout expires.
             BaseException: Any exception that the task raised.
         """
         ...
@@ -117,8 +117,8 @@ class PerBackend(Generic[T]):
 
     Args:
         client: The client.
-        make: Creates the state for a backend. It must not refer to the recipe, or keys that are deleted with the recipe
-            would remain until the next garbage collection.
+        make: Creates the state for a backend. It must not reference the recipe, or keys that should be deleted with the
+            recipe would remain until the next garbage collection.
     """
 
     def __init__(self, client: RecipeClient, make: Callable[[Backend], T]) -> None:

@@ -1,4 +1,4 @@
-"""Base classes of the recipes that clients compete for by name."""
+"""Base classes of the recipes in which clients contend for a name."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Guards(dict[T, object]):
 
 
 class AsyncContended(Generic[A]):
-    """The name and the options of a lock, an election or a job."""
+    """The name and options of a lock, an election or a job."""
 
     _what: ClassVar[str] = "a lock"
 
@@ -96,7 +96,7 @@ class AsyncContended(Generic[A]):
 
 
 class AsyncGuarded(AsyncContended[A], ABC):
-    """A context manager that is entered only with ownership. Several threads or tasks may share one object."""
+    """A context manager that acquires ownership on entry. Several threads or tasks may share one object."""
 
     _caller: Callable[[], object] = staticmethod(async_caller)
 
@@ -109,7 +109,7 @@ class AsyncGuarded(AsyncContended[A], ABC):
         guard = await self._acquire(self._timeout, owner)
         await guard.__aenter__()
         guard._kept_in = weakref.ref(self._held)
-        # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.
+        # Store the guard last, so that an earlier Ctrl-C leaves it to be garbage-collected and released.
         self._held[guard], self._entered[guard] = owner, runner
         return guard
 
@@ -140,7 +140,7 @@ class AsyncGuarded(AsyncContended[A], ABC):
 async def take_and_prepare(
     queue: WaitQueue, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G], prepare: Prepare[G, T]
 ) -> tuple[G, T]:
-    """Like `WaitQueue.take`, but also call `prepare` as the owner. If ownership is lost meanwhile, start again."""
+    """Like `WaitQueue.take`, but also call `prepare` as the owner. Retry if ownership is lost in the meantime."""
 
     async def attempt(session: Session) -> tuple[G, T]:
         guard = await queue.take_with(session, value, options, own)
@@ -154,7 +154,7 @@ async def take_and_prepare(
 
 
 def async_check_guarded(function: Callable[..., Any], guard: str | None) -> None:
-    """Raise `UsageError` if the function is of the wrong kind, or lacks the parameter that receives the guard."""
+    """Raise `UsageError` if the function's type does not match the client, or it lacks the guard parameter."""
     async_check_function(function)
     if guard is not None and guard not in parameters(function):
         raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")

@@ -1,8 +1,8 @@
 """Methods that asyncio code may call without ``await``.
 
 `asyncio.Event.set` and `asyncio.Queue.task_done` are not coroutines, but their counterparts here send a request. They
-start it as a task and return that task. Awaiting it is optional; asyncio logs an error that is never retrieved. Closing
-the client waits for these tasks.
+start the request as a task and return that task. Awaiting it is optional; asyncio logs any exception that is never
+retrieved. Closing the client waits for these tasks.
 """
 
 from __future__ import annotations

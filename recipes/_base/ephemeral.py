@@ -1,8 +1,8 @@
 """Ephemeral keys, which underlie registrations, memberships and progress reports.
 
 The key is attached to a lease that the client renews. If the lease is lost, for example in a long network partition,
-the client writes the key again with a new lease. The key is deleted when the object or its client is closed, and
-expires `ttl` seconds after the process dies.
+the client writes the key again with a new lease. The key is deleted when the object or its client is closed, or expires
+`ttl` seconds after the process dies.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def check_member(member: Storable, name: object, pattern: str = ID_PATTERN) -> N
 
 
 def warn_if_never_opened(owner: object, label: str) -> weakref.finalize[Any, Any]:
-    """Issue a warning when `owner` is garbage-collected, unless the result is detached first."""
+    """Issue a warning when `owner` is garbage-collected, unless the returned finalizer is detached first."""
     return weakref.finalize(owner, warnings.warn, f"{label} was never opened; use 'with' or open()", RuntimeWarning, 2)
 
 
@@ -83,11 +83,11 @@ class EphemeralBase(Generic[V]):
 
     @property
     def closed(self) -> bool:
-        """Whether it has been closed."""
+        """Whether this object has been closed."""
         return self._closed
 
     def _last_value(self, value: V) -> V | None:
-        """The value to write just before the key is deleted, so that watchers can tell a close from an expiry."""
+        """The value written just before the key is deleted, so that watchers can distinguish a close from an expiry."""
         return value
 
     def _should_store(self, value: V) -> bool:
@@ -156,7 +156,7 @@ class EphemeralBase(Generic[V]):
         with self._lock:
             self._closed = True
         self._warning.detach()
-        # Even if already closed: a signal handler may have interrupted the earlier call.
+        # Do this even if already closed: a signal handler may have interrupted the earlier call.
         if self._declared is not None:
             last = self._last_value(self._value)
             await self._declared.withdraw(None if last is None else last._encode())
@@ -207,7 +207,7 @@ class AsyncEphemeral(EphemeralBase[V]):
         await run_async(self._delete())
 
     async def __aenter__(self) -> Self:
-        # Scoped, so that the key is also deleted if a signal handler raises just before the block starts.
+        # The key is scoped, so it is also deleted if a signal handler raises just before the block starts.
         return await self._open(scoped=True)
 
     async def __aexit__(self, *_: object) -> None:

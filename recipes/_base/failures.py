@@ -16,7 +16,7 @@ SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 def ended_itself(error: BaseException) -> bool:
     """Return whether `error` should fail only one call of a user function rather than the loop that calls it.
 
-    That includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
+    This includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
     """
     if isinstance(error, asyncio.CancelledError):
         try:
@@ -30,7 +30,7 @@ def ended_itself(error: BaseException) -> bool:
 
 
 async def async_try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
-    """Call a user's callback, if there is one, and return the exception that it raised. Shutdowns propagate."""
+    """Call a user callback, if any, and return the exception that it raised. Shutdown exceptions propagate."""
     try:
         if callback is not None:
             await async_call(callback, *args, **kwargs)

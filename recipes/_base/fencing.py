@@ -1,7 +1,8 @@
 """Fenced transactions, which commit only while their sender owns a key.
 
 A holder can be paused or partitioned for so long that another client takes over, and no local check can rule that out.
-So the server checks: every fenced write compares the create revision of the owned key with the holder's fencing token.
+The server therefore performs the check: every fenced write compares the create revision of the owned key with the
+holder's fencing token.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class FencedTxnBase(TxnBuilder):
 
 
 class AsyncFencedTxn(FencedTxnBase):
-    """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
+    """A transaction that commits only while its guard is held. If ownership is lost, neither branch is executed."""
 
     async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Commit the transaction.

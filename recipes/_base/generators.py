@@ -1,7 +1,8 @@
 """Finds the task that runs a block inside an async generator.
 
 Each step of an async generator runs in whichever task requests the next item. With ``create_task(anext(items))``, or
-``wait_for`` before Python 3.12, that is a new task every time, so the task that entered a block may be long gone.
+``wait_for`` before Python 3.12, that is a new task every time, so the task that entered a block may already have
+finished.
 """
 
 from __future__ import annotations

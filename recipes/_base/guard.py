@@ -1,10 +1,10 @@
 """Guards: the proof of ownership that the holder of a lock, a permit, a job or leadership receives.
 
-A guard decides from the local clock alone whether ownership is still guaranteed. Its writes are also checked by the
+A guard uses only the local clock to determine whether ownership is still guaranteed. Its writes are also checked by the
 server; see `coord.recipes._base.fencing`.
 
-`GuardBase` contains everything that does not wait. `BlockGuard` and `AsyncBlockGuard` differ in how they notify the
-holder of a loss. `AsyncGuard` adds the remaining public methods.
+`GuardBase` contains all non-blocking logic. `BlockGuard` and `AsyncBlockGuard` differ in how they notify the holder of
+a loss. `AsyncGuard` adds the remaining public methods.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class GuardBase:
 
     @property
     def key(self) -> bytes:
-        """The owned key."""
+        """The key that this guard owns."""
         return self._ownership.ticket.key
 
     @property
@@ -103,7 +103,7 @@ class GuardBase:
 
     @property
     def loss_type(self) -> type[LeaseLost]:
-        """The exception that reports the loss of this guard, for code that fences writes to another system."""
+        """The exception type that reports the loss of this guard, for code that fences writes to another system."""
         return self._loss_type
 
     @property
@@ -114,14 +114,14 @@ class GuardBase:
     @property
     def state(self) -> LeaseState:
         """HELD, UNSURE (a renewal is overdue), LOST or RELEASED, according to the local clock."""
-        # The lease is read first, because it may end right after a concurrent release.
+        # Read the lease first, because it may end right after a concurrent release.
         overdue = self._expires_at != math.inf and self._backend.now() >= self._expires_at
         state = LeaseState.LOST if overdue else self._session.state
         return LeaseState.LOST if self._loss_cause else LeaseState.RELEASED if self._released else state
 
     @property
     def cause(self) -> str:
-        """Why ownership ended (see `LeaseLost`): "withdrawn" after a normal release, and empty while it is held."""
+        """Why ownership ended (see `LeaseLost`): "withdrawn" after a normal release; empty while the guard is held."""
         if self._loss_cause or self._released:
             return self._loss_cause or "withdrawn"
         return self._session.cause or ("overdue" if self._backend.now() >= self._expires_at else "")
@@ -146,7 +146,7 @@ class GuardBase:
         """Verify that ownership is guaranteed for at least the duration `safe`, and return the seconds remaining.
 
         Raises:
-            LockLost: If ownership was lost or could be lost sooner.
+            LockLost: If ownership was lost, or is not guaranteed for that long.
             NotOwner: If the guard was released.
         """
         self.check()
@@ -157,7 +157,7 @@ class GuardBase:
         return left
 
     def _expire_at(self, until: float) -> bool:
-        """Have the client give up ownership at this time. Return False if it already has."""
+        """Schedule the client to release ownership at this time. Return False if it has already done so."""
         limited = self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self)))
         self._expires_at = until if limited else min(until, self._expires_at)
         return limited
@@ -228,7 +228,7 @@ class GuardBase:
     async def _release(self) -> bool:
         """Release the guard. Return False if it had been lost or already released."""
         if self._kept_in is not None and (guards := self._kept_in()) is not None:
-            guards.pop(self, None)  # first, so that after an interrupt garbage collection releases the lock
+            guards.pop(self, None)  # first, so garbage collection releases the lock after an interrupt
         cause = (self.cause or "revoked") if self.state is LeaseState.LOST else ""
         try:
             self._released, self._loss_cause = self._releasable.pop(), cause
@@ -304,7 +304,7 @@ class AsyncGuardEvent:
 
 
 class BlockGuard(GuardBase):
-    """A guard whose ``with`` block runs in a thread, which learns of a loss through `lost` and `on_lost`."""
+    """A guard whose ``with`` block runs in a thread. A loss is reported through `lost` and `on_lost`."""
 
     _thread: int | None = None  # the thread inside the block
 
@@ -353,8 +353,8 @@ class AsyncBlockGuard(GuardBase):
 
     _block: asyncio.Task[Any] | None = None  # the task inside the block
     _generator: FrameType | None = None  # the async generator that contains the block
-    _earlier_cancellations = 0  # requests that the task had received before it entered the block
-    _cancelled = False  # by this guard
+    _earlier_cancellations = 0  # cancellation requests from before the task entered the block
+    _cancelled = False  # whether this guard cancelled the task
     _callback: asyncio.Future[Any] | None = None  # keeps a running `on_lost` coroutine alive
 
     def __init__(
@@ -428,20 +428,20 @@ class AsyncBlockGuard(GuardBase):
 
 
 class AsyncGuard(AsyncBlockGuard):
-    """Proof of ownership. Leaving its block releases it, and raises `LockLost` if it was lost.
+    """Proof of ownership. Leaving the guard's block releases it and raises `LockLost` if ownership was lost.
 
-    In asyncio, a loss also cancels the block. In blocking code, a guard is thread-safe. If it is garbage-collected
-    while held, the lock is released in the background.
+    In asyncio, losing ownership also cancels the block. In blocking code, a guard is thread-safe. If a guard is
+    garbage-collected while held, the lock is released in the background.
     """
 
     @property
     def lost(self) -> AsyncGuardEvent:
-        """Set when ownership is lost or revoked. A normal release does not set it."""
+        """An event that is set when ownership is lost or revoked. A normal release does not set it."""
         return AsyncGuardEvent(self, self._is_lost)
 
     @property
     def ended(self) -> AsyncGuardEvent:
-        """Set when ownership ends for any reason, including a release. Worker loops should wait on this."""
+        """An event that is set when ownership ends, including on release. Worker loops should wait on it."""
         return AsyncGuardEvent(self, self._has_ended)
 
     def txn(self) -> AsyncFencedTxn:

@@ -1,7 +1,7 @@
 """The key layout of locks and elections. docs/reference/stored-keys.md lists all stored keys.
 
-A name is used as a key only where other etcd clients must find it. All other recipes store their keys under
-``coord/<recipe>/<name>``, so that recipes with the same name cannot interfere.
+A name is used directly as a key only where other etcd clients need to find it. All other recipes store their keys under
+``coord/<recipe>/<name>``, so that recipes with the same name cannot interfere with each other.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def quoted(what: str, name: object) -> bytes:
 
 
 def milliseconds(instant: float) -> int:
-    """Convert a Unix time to its key format, rounding up so that nothing is due early."""
+    """Convert a Unix time to its key format, rounding up so that nothing becomes due early."""
     return max(0, math.ceil(instant * 1000))
 
 
@@ -64,7 +64,8 @@ def milliseconds(instant: float) -> int:
 def is_contender(name: bytes, item: KeyValue) -> bool:
     """Return whether a key belongs to the wait queue of `name`.
 
-    Unrelated keys such as ``users/12`` can look the same, but only a contender is attached to the lease in its key.
+    Unrelated keys such as ``users/12`` can look the same, but only a contender's key is attached to the lease that it
+    names.
     """
     prefix = name + b"/"
     return item.key.startswith(prefix) and _names_lease(item.key[len(prefix) :], item.lease)

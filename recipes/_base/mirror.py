@@ -100,8 +100,8 @@ class Mirror(ABC, Generic[C]):
             return await self.read(attempt if deadline is None else min(attempt, deadline))
         watch = self._watch  # read once: another thread may call `close`
         if watch is None:
-            # Not opened by `read`: a watch is tied to its backend. It must use the background task's backend, which
-            # `move` sets later, or stopping the task would not wake it.
+            # `read` does not open the watch, because a watch is tied to its backend. It must use the background task's
+            # backend, which `move` sets later, or stopping the task would not wake it.
             target = WatchTarget(self._start, self._end, newest=self._newest)
             watch = self._watch = self._backend.watch([target], from_revision=self._since)
         try:

@@ -67,7 +67,7 @@ def describe_candidate(client: object) -> bytes:
 
 
 def parse_owner(value: bytes) -> OwnerInfo:
-    """Parse a stored value. This never raises, because other clients may store anything."""
+    """Parse a stored value. This never raises, because other clients may store arbitrary data."""
     try:
         fields: Any = json.loads(value)
         pid, since = fields.get("pid"), fields.get("since")

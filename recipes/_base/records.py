@@ -11,8 +11,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-"""Exceptions that parsing a stored value can raise. Other applications may have written it, so a number may be 1e999,
-an object may be a string, and JSON may be nested a million levels deep."""
+"""Exceptions that parsing a stored value can raise.
+
+Other applications may have written the value, so it may contain 1e999, a string in place of an object, or JSON nested a
+million levels deep.
+"""
 
 
 def encode_json(value: object, **options: Any) -> bytes:

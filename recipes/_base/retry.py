@@ -34,7 +34,7 @@ logger = logging.getLogger("coord.background")
 T = TypeVar("T")
 
 ATTEMPT_SECONDS: Final = 5.0
-"""The timeout of one attempt. It bounds how late an unanswered request can still be applied."""
+"""The timeout of one attempt. It bounds how late a request that got no response can still be applied."""
 
 PROBE_SECONDS: Final = 1.0
 """The timeout of the extra read that explains why a wait has timed out."""
@@ -55,7 +55,8 @@ class Retrier:
         backend: The backend that sends the requests.
         deadline: When to give up, or None to retry forever.
         session: Give up as soon as this session is lost.
-        in_doubt: Whether an unanswered attempt of the last `resolve` may have been applied, however that call ended.
+        in_doubt: Whether an attempt of the last `resolve` that got no response may have been applied, regardless of how
+            that call ended.
     """
 
     backend: Backend
@@ -122,8 +123,8 @@ class Retrier:
                 try:
                     result = await send(request, deadline=self.attempt())
                 except CoordError as error:
-                    # Creating a ticket's key can report a lost lease even though it was applied, unless the server
-                    # rejected the lease.
+                    # A request that creates a ticket's key can report a lost lease even though it was applied, unless
+                    # the server rejected the lease.
                     late_loss = isinstance(error, LeaseLost) and not isinstance(error.__cause__, LeaseNotFound)
                     self.in_doubt = in_doubt = in_doubt or late_loss or not error.outcome_known
                     if not isinstance(error, TRANSIENT):
@@ -167,14 +168,14 @@ class Retrier:
 async def timeout_error(backend: Backend, late: CallTimeout, expired: WaitTimeout, *, wait: bool = True) -> CoordError:
     """Return the error for a wait that ended with `late`: `expired`, or `CallTimeout` if the server is unreachable.
 
-    Otherwise a wrong address would look like a busy lock. A call that does not `wait` can only time out on a request.
+    Otherwise a wrong address would look like lock contention. Without `wait`, only a request can time out.
     """
     root: CoordError = late
     while isinstance(root.__cause__, CoordError):
         root = root.__cause__
     if wait and not isinstance(root, Unavailable):
         # A short timeout can expire in the middle of a request to a healthy server, and a watch takes 15 seconds to
-        # notice that packets are being dropped. Only another request shows which is the case.
+        # detect dropped packets. Only another request can distinguish the two cases.
         try:
             with suppress(RequestRefused):
                 await backend.range(Get(b"coord/", count_only=True), deadline=backend.now() + PROBE_SECONDS)
@@ -198,7 +199,7 @@ async def read_keys(
 def grace_period_end(backend: Backend, ttl: float) -> float:
     """Return the earliest time at which a loop may acquire anything after the cluster has lost its data.
 
-    The new store does not know the previous owner, which may take one TTL to notice the loss.
+    The new store has no record of the previous owner, which may take one TTL to notice the loss.
     """
     return backend.history_lost_at + ttl
 
@@ -209,8 +210,8 @@ async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Await
     Args:
         backend: The backend to sleep on.
         what: The name of the loop, for log messages.
-        attempt: The work.
-        ttl: The TTL of what the work acquires. See `grace_period_end`.
+        attempt: The operation to retry.
+        ttl: The TTL of whatever the operation acquires. See `grace_period_end`.
     """
     logged: type[CoordError] | None = None
     while True:
@@ -221,7 +222,7 @@ async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Await
             return await attempt()
         except RECOVERABLE as error:
             if backend.now() - started > OUTAGE_PAUSE_SECONDS:
-                logged = None  # it worked for a while, so this is a new outage
+                logged = None  # the loop ran for a while, so this is a new outage
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("%s was interrupted and will resume as soon as possible: %s", what, error)

@@ -1,4 +1,4 @@
-"""The last known state of a view, saved to disk so that it can start while the server is unreachable."""
+"""The last known state of a view, saved to disk so that the view can start while the server is unreachable."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class StateFile:
 
     Args:
         path: Path of the file. Its directory must exist.
-        of: Describes the view, as JSON. A file that was written for another view is not used.
+        of: A JSON description of the view. A file that was written for another view is ignored.
         logger: Receives warnings about the file.
     """
 

@@ -22,7 +22,7 @@ from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.mirror import DiffMirror
 
-C = TypeVar("C")  # a change
+C = TypeVar("C")  # the type of a change
 M = TypeVar("M", bound=DiffMirror[Any])
 B = TypeVar("B", Mailbox, AsyncMailbox)
 
@@ -36,7 +36,7 @@ class FollowTask(Generic[M]):
     """The background task of an open view. It drives the mirror and notifies listeners.
 
     Attributes:
-        follower: The follower.
+        follower: The mirror that the task drives.
         closed: Whether the view was closed, which ends iteration over its changes.
         failure: The error that stopped the task; None while it runs.
     """
@@ -54,7 +54,7 @@ class FollowTask(Generic[M]):
 
         Raises:
             RequestRefused: If access to the range was revoked.
-            ClosedError: If the client was closed, or the task was stopped by anything but `close`.
+            ClosedError: If the client was closed, or the task was stopped by anything other than `close`.
         """
         try:
             with closing(self.follower) as follower:
@@ -70,7 +70,7 @@ class FollowTask(Generic[M]):
             if not (self.closed and isinstance(error, ClosedError)):
                 raise
         finally:
-            # Also after a cancellation: a state that is no longer updated must not be returned as current.
+            # This includes cancellation: a state that is no longer updated must not be returned as current.
             self.failure = self.failure or ClosedError("the view is no longer being updated")
             self.notify()
 
@@ -136,7 +136,7 @@ class LiveViewBase(Generic[M]):
 
     @property
     def closed(self) -> bool:
-        """Whether it has been closed and not opened again."""
+        """Whether the view has been closed and not reopened."""
         return self._closed and self._following is None
 
     @abstractmethod
@@ -149,9 +149,9 @@ class LiveViewBase(Generic[M]):
 
     @property
     def age(self) -> float:
-        """Seconds since the server last confirmed this state; infinite if the state comes from a file.
+        """Seconds since the server last confirmed this state, or infinity if the state was loaded from a file.
 
-        Normally below 15 seconds, because an idle watch is checked every 10 seconds.
+        This is normally less than 15 seconds, because an idle watch is checked every 10 seconds.
 
         Raises:
             UsageError: If the view has not been opened.
@@ -180,7 +180,7 @@ class LiveViewBase(Generic[M]):
 
         Raises:
             ClosedError: If the view is not open.
-            ForkedError: If it was opened in the parent process, and cannot be reopened here.
+            ForkedError: If the view was opened in the parent process and cannot be reopened here.
             CoordError: If reopening failed.
         """
         following = self._following  # read once: another thread may close the view
@@ -201,7 +201,7 @@ class LiveViewBase(Generic[M]):
         """Read the range within the caller's timeout, then watch it in the background.
 
         Raises:
-            UsageError: If the view is open, or is being opened by another thread or task.
+            UsageError: If the view is already open or is being opened by another thread or task.
         """
         if not self._opening.acquire(blocking=False):
             raise UsageError(f"{self._label}: already open")
@@ -255,7 +255,7 @@ class LiveViewBase(Generic[M]):
 
 def reopen_after_fork(view: Any) -> None:
     """Reopen a view that a forked child has inherited, unless another thread already has."""
-    # One lock for each process, because an inherited one may be held by a thread that no longer exists.
+    # Use one lock per process, because an inherited one may be held by a thread that no longer exists.
     with view._reopen_locks.setdefault(os.getpid(), threading.RLock()):
         if view._following is not None and view._following.inherited:
             view.open()
@@ -272,15 +272,15 @@ class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
     _reopen = async_reopen_after_fork
     _has_consumer = False  # whether `_consume` is needed
     _consumer: Background | None = None
-    _consumer_caller: object = None  # its thread or task
+    _consumer_caller: object = None  # the consumer's thread or task
 
     async def open(self) -> Self:
-        """Read the current state, and keep it up to date in the background until `close`.
+        """Read the current state and keep it up to date in the background until `close` is called.
 
         Raises:
             CallTimeout: If the server did not respond in time.
             RequestRefused: If the server denied access.
-            UsageError: If it is already open.
+            UsageError: If this object is already open.
         """
         await run_async(self._open())
         if self._has_consumer:
@@ -315,8 +315,8 @@ class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
     async def changes(self) -> AsyncIterator[C]:
         """Yield the existing entries, then every change.
 
-        On an open view, the state is never older than the last change yielded, and iteration ends when the view is
-        closed. A slow consumer receives the net difference, so it misses entries that were added and removed in
+        If the view is open, its state is never older than the last change yielded, and iteration ends when it is
+        closed. A slow consumer receives only the net difference, so it misses entries that were added and removed in
         between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:

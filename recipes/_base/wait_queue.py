@@ -29,7 +29,7 @@ G = TypeVar("G")
 
 
 class Ownership(NamedTuple):
-    """The first place in a queue: its key, its fencing token and the seconds spent waiting for it."""
+    """The head of a queue: its key, its fencing token and the seconds spent waiting for it."""
 
     ticket: Ticket
     fence: int
@@ -48,7 +48,7 @@ class Waiter:
 
 @dataclass(eq=False)
 class Turn:
-    """Owns the first place in a queue, for callers that need no guard."""
+    """Owns the head of a queue, for callers that do not need a guard."""
 
     place: Ownership
 
@@ -59,9 +59,9 @@ class QueueRules(NamedTuple):
     Attributes:
         name: The contested name.
         own: The prefix of the contender's key.
-        start: The start of the range that contains its rivals.
+        start: The start of the range that contains the competing keys.
         end: The end of that range.
-        is_rival: Distinguishes rivals from other data in the range.
+        is_rival: Distinguishes competing keys from other data in the range.
         reuse_keys: Whether keys may be reused. See `coord._core.backend.Backend.ticket`.
     """
 
@@ -112,7 +112,7 @@ class WaitQueue:
     _rules: QueueRules
 
     async def take(self, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]) -> G:
-        """Join the queue, wait to be first and return ``own(ownership)``. Any other exit removes the key.
+        """Join the queue, wait to be first and return ``own(ownership)``. On failure, the key is deleted.
 
         The returned object owns the key, which is deleted when the object is garbage-collected.
 
@@ -152,7 +152,7 @@ class WaitQueue:
         return joined
 
     async def _advance(self, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
-        """Return True if no rival is ahead. Otherwise wait until that may have changed."""
+        """Return True if no contender is ahead. Otherwise wait until that may have changed."""
         seen = await retrier.txn(Txn(then=(Get(ticket.key, keys_only=True), self._ahead(fence, 1))))
         check_place(seen, fence)
         predecessor = await self._predecessor(seen.range(1), fence, retrier)
@@ -160,7 +160,7 @@ class WaitQueue:
             return True
         if not options.wait:
             raise not_acquired(self._rules.name)
-        # Also watch our own key, which can be deleted while the predecessor stays for hours.
+        # Also watch our own key, which can be deleted while the predecessor's remains for hours.
         await self._wait_gone((predecessor, ticket.key), seen.header.revision + 1, retrier)
         return False
 
@@ -173,7 +173,7 @@ class WaitQueue:
         return Get(start, end, limit=limit, order=Order.DESCEND, target=Target.CREATE, max_create_revision=fence - 1)
 
     async def _predecessor(self, seen: RangeResult, fence: int, retrier: Retrier) -> bytes | None:
-        """Return the key of the rival directly ahead, given the newest key ahead."""
+        """Return the key of the contender directly ahead, given the newest key ahead."""
         newest = seen.first
         if newest is not None and not self._rules.is_rival(newest):
             newest = next(iter(await self._rivals_ahead(fence, retrier)), None)
@@ -200,7 +200,8 @@ async def with_session(
     """Call `attempt` with a session, and call it again whenever its key or its lease is lost.
 
     Raises:
-        LockTimeout: If the deadline passed while waiting for the lock `name`. Without a name it is a `CallTimeout`.
+        LockTimeout: If the deadline passed while waiting for the lock `name`. Without a name, `CallTimeout` is raised
+            instead.
         CallTimeout: If the server was unreachable.
         HistoryLost, LeaseLost: If the cluster has lost its data, or the session was ended deliberately.
     """

@@ -27,7 +27,7 @@ CLEAR: Final = b"clear"
 
 
 async def wait_for_key(key: bytes, condition: Callable[[KeyValue], bool], retrier: Retrier, limit: WaitLimit) -> None:
-    """Wait until a key exists and satisfies `condition`, however briefly.
+    """Wait until a key exists and satisfies `condition`, even if only briefly.
 
     Raises:
         WaitTimeout, CallTimeout: If the timeout expires.
@@ -52,8 +52,8 @@ class AsyncEvent(Named):
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
 
-    In asyncio, `set` and `clear` send their request in the background, in call order. Awaiting them is optional, but it
-    is the only way to catch errors.
+    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
+    it is the only way to catch errors.
 
     Args:
         name: The name of the event.
@@ -102,7 +102,7 @@ class AsyncEvent(Named):
         return await self.wait(0)
 
     async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until the flag is set, however briefly. Return False if `timeout` expires first.
+        """Wait until the flag is set, even if only briefly. Return False if `timeout` expires first.
 
         Raises:
             CallTimeout: If the server is unreachable.

@@ -40,7 +40,7 @@ class HistoryEntry:
     Attributes:
         revision: The revision at which this state took effect.
         time: The Unix time on the writer's clock. It is informational and never used for ordering.
-        author: Who made the change; empty for a state that was not written by coord.
+        author: The author of the change; empty for a state that was not written by coord.
         changed: Paths of the changed fields.
         texts: The raw value of every field, by path.
     """
@@ -72,7 +72,7 @@ def new_metadata(author: str | None) -> ChangeMetadata:
 def encode_entry(metadata: ChangeMetadata, changed: Iterable[str], texts: Texts, found_at: int = 0) -> bytes:
     """Serialize a history entry.
 
-    `found_at` is the revision at which a state written without coord was read. All other entries use the revision of
+    `found_at` is the revision at which a state written outside coord was read. All other entries use the revision of
     their key.
     """
     facts = asdict(metadata) | {"time": round(metadata.time, 3), "changed": sorted(changed), "state": dict(texts)}
@@ -127,9 +127,9 @@ class ConfigDifference:
     """A field that differs between two states of a configuration.
 
     Attributes:
-        field: Its path.
-        before: Its raw value in the first state; None if it was not stored.
-        after: Its raw value in the second state; None if it was not stored.
+        field: The path of the field.
+        before: The raw value in the first state; None if the field was not stored.
+        after: The raw value in the second state; None if the field was not stored.
     """
 
     field: str

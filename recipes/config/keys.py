@@ -57,7 +57,7 @@ class KeyRanges:
         """Return the raw values by path, including the rollout.
 
         A key with a lease is not a field. It belongs to a lock, an election or a service, and a rollback would restore
-        it without its lease. Bytes that are not UTF-8 are kept; the model rejects them.
+        it without its lease. Invalid UTF-8 is preserved here and rejected by the model.
         """
         return {
             path: item.value.decode("utf-8", "surrogateescape")

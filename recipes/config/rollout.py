@@ -50,8 +50,8 @@ class Rollout:
     """A staged rollout.
 
     Attributes:
-        id: Chosen at random when the rollout starts. It determines the order in which processes are included, so they
-            stay included as `percent` grows, and each rollout starts with different ones.
+        id: A random ID, chosen when the rollout starts. It determines the order in which processes are included, so
+            processes stay included as `percent` grows and each rollout starts with different ones.
         percent: Percentage of the processes that are included.
         labels: A process must have all of these labels to be included.
         fields: The staged raw value of each field, by path; None for a field that is removed.
@@ -72,7 +72,7 @@ class Rollout:
         return self.labels.items() <= process.labels.items() and position < self.percent
 
     def _apply_to(self, texts: Mapping[str, str]) -> dict[str, str]:
-        """Return the raw values with the staged ones applied and the rollout removed."""
+        """Return the raw values with the staged values applied and the rollout removed."""
         both = {**without_rollout(texts), **self.fields}
         return {path: text for path, text in both.items() if text is not None}
 
@@ -148,7 +148,7 @@ def change_rollout(texts: Mapping[str, str], percent: float | None, labels: Mapp
 
 
 def promote_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return the raw values with the staged ones applied and the rollout removed.
+    """Return the raw values with the staged values applied and the rollout removed.
 
     Raises:
         ConfigConflict: If no rollout is in progress.

@@ -115,7 +115,7 @@ def schema_of(model: Any) -> Record:
         if root is model:
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         found = Record({"root": found}, closed=True, wraps_root=True)
-    _adapter(model)  # report an unsupported field type now, rather than as an invalid value later
+    _adapter(model)  # report an unsupported field type now, not later as an invalid value
     return found
 
 
@@ -265,7 +265,7 @@ def _to_json_types(value: Any, bytes_mode: BytesMode) -> Any:
 def _text_of(value: Any) -> str:
     kind: Any = type(value)
     if kind.__str__ is object.__str__:
-        raise ValueError(f"a {kind.__name__} has no text form")
+        raise ValueError(f"{kind.__name__} cannot be converted to text")
     return str(value)
 
 
@@ -438,7 +438,7 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
         if as_json:
             return freeze(_adapter(model).validate_json(json.dumps(data), by_name=True))
         return freeze(_adapter(model).validate_python(data, strict=False, by_name=True))
-    # Validators may raise anything, and any exception means that the values are invalid.
+    # Validators may raise any exception, and all of them mean that the values are invalid.
     except Exception as error:
         raise ConfigInvalid(_describe_error(error)) from error
 

@@ -29,7 +29,7 @@ class ConfigChange(Generic[T]):
         new: The current value.
         fields: Paths of the stored fields that differ; empty if only `error` changed.
         revision: The revision at which the change was observed.
-        error: Why the latest stored state is invalid and was not applied; None if it is valid.
+        error: The reason why the latest stored state is invalid and was not applied; None if it is valid.
         differences: The raw values that were written. Set only in the result of a write.
     """
 
@@ -55,7 +55,7 @@ class ConfigState(Generic[T]):
         stored_revision: The revision at which `items` were observed.
         error: Why `items` are invalid and were not applied; None if they are valid.
         stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
-        rollout: The rollout in progress, whether it includes this process or not.
+        rollout: The rollout in progress, whether or not it includes this process.
     """
 
     value: T

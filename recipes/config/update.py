@@ -2,8 +2,8 @@
 
 `Update` reads the fields and the newest history entry at one revision, computes the new state, and writes the changed
 fields and a new history entry in one transaction. The transaction succeeds only if neither the fields nor the history
-have changed since the read; otherwise the update is retried from the new state. No update is therefore lost, partially
-written, or missing from the history.
+have changed since the read; otherwise the update is retried from the new state. An update is therefore never lost,
+partially written, or missing from the history.
 
 A history entry contains the unique ID of its change. If the response to a transaction is lost, the update looks for its
 own entry in the history before it retries. A duplicate or delayed request therefore has no effect.
@@ -103,7 +103,7 @@ def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
         try:
             parts = flatten({parent: value}, schema, lambda _: None)
         except (UsageError, ConfigInvalid):
-            continue  # it was invalid, and is replaced by valid fields
+            continue  # the old value was invalid and is replaced by valid fields
         for part, value in parts.items():
             if part not in (path, parent) and not part.startswith(path + "/"):
                 texts.setdefault(part, encode(value, leaf_at(schema, part), part))
@@ -120,7 +120,7 @@ class Snapshot:
         revision: The revision.
         items: Its stored keys.
         texts: Its raw values by path.
-        last_entry: The newest key of its history, None if the history is empty.
+        last_entry: The newest key in its history; None if the history is empty.
     """
 
     revision: int
@@ -130,7 +130,7 @@ class Snapshot:
 
     @property
     def recorded_texts(self) -> Mapping[str, str]:
-        """The raw values in the newest history entry. They differ from `texts` after edits made without coord."""
+        """The raw values in the newest history entry. They differ from `texts` after edits made outside coord."""
         entry = None if self.last_entry is None else parse_entry(self.last_entry)
         return {} if entry is None else entry.texts
 
@@ -187,7 +187,7 @@ class Update:
     _metadata: ChangeMetadata
     _keep: int
     _retrier: Retrier
-    # Requests that may have been applied or may still be, each with its history entry number.
+    # Requests that may have been applied or may still be applied, each with its history entry number.
     _attempts: list[tuple[int, AppliedChange]] = field(default_factory=list)
 
     async def apply(self, transform: Transform) -> AppliedChange:
@@ -247,7 +247,7 @@ class Update:
         """Return the conditions that no key has been written or deleted since the snapshot.
 
         A range comparison cannot detect a deletion, so fields are compared individually, up to `MAX_OPERATIONS`,
-        starting with those that this update changes. If another field is deleted concurrently without coord, the result
+        starting with those that this update changes. If another field is deleted concurrently outside coord, the result
         is the same as if it had been deleted immediately afterwards.
         """
         keys = self._keys
@@ -267,7 +267,7 @@ class Update:
             raise ConfigInvalid(
                 f"{seen.last_entry.key!r} is in the history range but is not a history entry; delete it", revision=0
             )
-        # Edits made without coord get their own entry before this one.
+        # Edits made outside coord get their own entry before this one.
         return last + (1 if seen.recorded_texts == seen.texts else 2)
 
     def _find_own_entry(self, later: Sequence[KeyValue]) -> AppliedChange | None:

@@ -26,12 +26,12 @@ class PeriodicJobStatus:
     Attributes:
         name: Name of the job.
         paused: Whether scheduled runs are suspended.
-        run_requested: Whether a `run_now` request has not been started yet.
+        run_requested: Whether a run requested with `run_now` is still pending.
         schedule: The latest leader's schedule as a string; empty if the job was never started.
         runs: The most recent runs, newest first.
         next_run: The Unix time of the next scheduled run; None if the job is paused or its schedule is unknown.
         processes: The processes that have started the job, leader first. If there are none, the job does not run.
-        overrun: Whether the run in progress has already lasted longer than the time between two scheduled runs.
+        overrun: Whether the run in progress has already lasted longer than the interval between scheduled runs.
     """
 
     name: str
@@ -99,7 +99,7 @@ class AsyncPeriodicJob(Named):
         await self._write(Put(self._keys.paused), timeout)
 
     async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Resume the schedule. As after an outage, the latest missed run is executed if it is within `grace`.
+        """Resume the schedule. As after an outage, the latest missed run is executed if it is still within `grace`.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.

@@ -4,7 +4,7 @@ The processes form the wait queue ``coord/every/<name>/line``, and the first one
 times are Unix times in milliseconds and depend only on the schedule.
 
 A run starts with a fenced transaction that creates ``coord/every/<name>/runs/<due>``, provided that no key exists for
-that or a later time. So each run starts at most once and in order, regardless of clock skew.
+that or a later time. Each run therefore starts at most once and in order, regardless of clock skew.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ def _schedule(every: Duration, timezone: str | tzinfo | None, offset: int, grace
             raise UsageError("offset cannot be combined with a cron expression")
         return Cron(every, "UTC" if timezone is None else timezone, grace)
     if timezone is not None:
-        raise UsageError(f"timezone needs a cron expression, but every is {every!r}")
+        raise UsageError(f"timezone requires a cron expression, got every={every!r}")
     period = seconds(every, "every")
     if period < MIN_PERIOD:
         raise UsageError(f"the period must be at least {MIN_PERIOD} seconds, got {every!r}")
@@ -285,7 +285,7 @@ class JobRunner(Generic[G]):
         return await queue.take(by, AcquireOptions(self._options.ttl, None), self._make_guard)
 
     async def lead(self, guard: G, by: bytes, body: RunBody[G]) -> None:
-        """Run the job whenever it is due, for as long as this process leads.
+        """Run the job whenever it is due, for as long as this process is the leader.
 
         Raises:
             LeaseLost: If leadership was lost.
@@ -313,7 +313,7 @@ class JobRunner(Generic[G]):
                 await self._sleep(guard, due - wall, control.header.revision)
                 if due > self._schedule.after(self._schedule.after(wall)):
                     self._warn_ahead(last - wall)
-                    recent = await self._recent(retrier)  # to notice a `reset`
+                    recent = await self._recent(retrier)  # to detect a `reset`
                 continue
             run = await self._begin(guard, by, due, recent, request, retrier)
             guard.check()
@@ -351,7 +351,7 @@ class JobRunner(Generic[G]):
     async def _begin(
         self, guard: G, by: bytes, due: int, recent: list[int], request: KeyValue | None, retrier: Retrier
     ) -> JobRun | None:
-        """Record the start of a run. Return None if this run or a later one has already started, or if paused."""
+        """Record the start of a run. Return None if the job is paused, or this run or a later one has started."""
         key = self._key(due)
         mine = new_run(guard, by, self._wall(), due=due / 1000)
         writes: tuple[Op, ...] = (Put(key, mine._encode()),)
@@ -389,8 +389,8 @@ class JobRunner(Generic[G]):
 class AsyncEvery(Named):
     """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
-    Each run starts at most once in the cluster. It also works as a decorator.
+    Every process starts the job. One of them is elected leader and runs it, and another takes over if the leader exits
+    or dies. Each run starts at most once in the cluster. This object can also be used as a decorator.
 
     Args:
         every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
@@ -400,13 +400,14 @@ class AsyncEvery(Named):
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.
         offset: Delays every run by this duration: ``every("1d", offset="3h")``.
-        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        grace: How late a run may start. The minimum is one second. By default, a run may start until the next one is
+            due.
         keep: The number of runs to keep, from 1 to 1000.
         guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
-        UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
-            of range.
+        UsageError: If the name is empty, `keep` is out of range, or a duration, the cron expression or the time zone is
+            invalid.
 
     Example:
         >>> import coord
@@ -448,11 +449,12 @@ class AsyncEvery(Named):
     def start(self, function: Callable[..., Awaitable[object]]) -> Background:
         """Run the job in the background and return a handle that can stop it.
 
-        Exceptions are recorded and logged, and do not stop the schedule. A function that receives the guard should
-        return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
+        Exceptions are recorded and logged but do not stop the schedule. A function that receives the guard should
+        return when ``ended`` is set. Closing the client stops the job and waits for any run in progress.
 
         Raises:
-            UsageError: If the function has an incompatible signature or is of the wrong kind.
+            UsageError: If the function has an incompatible signature, or its type (plain or coroutine) does not match
+                the client.
             ClosedError: If the client was closed.
         """
         async_check_guarded(function, self._guard)
@@ -464,7 +466,8 @@ class AsyncEvery(Named):
         """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
-            UsageError: If the function has an incompatible signature or is of the wrong kind.
+            UsageError: If the function has an incompatible signature, or its type (plain or coroutine) does not match
+                the client.
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
@@ -473,7 +476,7 @@ class AsyncEvery(Named):
         await run_async(self._program(self._client._backend, function))
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> AsyncScheduledFunction[P, R]:
-        """Decorate a function, adding the methods `start`, `run` and `history`. It can still be called directly.
+        """Add the methods `start`, `run` and `history` to a function. The function can still be called directly.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
 
@@ -493,7 +496,7 @@ class AsyncEvery(Named):
         return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
+        """Delete all stored runs. Use this if clock skew has caused a run to be recorded far in the future.
 
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -529,7 +532,7 @@ class AsyncEvery(Named):
 
 
 class AsyncScheduledFunction(Generic[P, R]):
-    """A function with a schedule. Calling it directly runs it immediately in this process."""
+    """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:
         async_check_guarded(function, schedule._guard)

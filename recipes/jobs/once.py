@@ -1,8 +1,8 @@
 """Jobs that run once per cluster, such as a migration.
 
-``coord/once/<name>/state`` records the latest run. Unless it says that the job is done, a caller joins the wait queue
-``coord/once/<name>/line``. The owner records the start and the end of its run in fenced transactions, and the first of
-them also compares the state that it read. So a job that is recorded as done never starts again.
+``coord/once/<name>/state`` records the latest run. Unless the job is recorded as done, a caller joins the wait queue
+``coord/once/<name>/line``. The owner records the start and the end of its run in fenced transactions, the first of
+which also compares the state that the owner read. A job that is recorded as done therefore never starts again.
 
 If a process dies during a run, the next caller starts over, so the job must be safe to restart.
 """
@@ -101,7 +101,7 @@ class OnceJob(Generic[G]):
             check_place(result, guard.fence)
             seen = result.range(1).first
             if seen is not None and (run := parse_run(seen)).fence == guard.fence:
-                break  # an earlier attempt was applied, and its response was lost
+                break  # an earlier attempt was applied but its response was lost
         guard._session.check()
         return run
 
@@ -150,7 +150,7 @@ class OnceGuardBase(GuardBase):
             elif isinstance(error, Exception):
                 try:
                     await self._job.record(self, self._run._failed(time.time(), error))
-                except CoordError as trouble:  # it must not mask the job's own exception
+                except CoordError as trouble:  # this must not mask the job's own exception
                     logger.warning("could not record the failure of the job %r: %s", self.name, trouble)
         finally:
             await self._release()
@@ -179,16 +179,18 @@ class AsyncOnceGuard(OnceGuardBase, AsyncGuard):
 class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
     """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
-    One process at a time runs the job. If it raises an exception or its process dies, the next caller starts over.
-    After it has succeeded, the decorator and `run` return the recorded result, and a block raises `AlreadyDone`.
+    One process at a time runs the job. If the job raises an exception or its process dies, the next caller starts over.
+    Once the job has succeeded, the decorator and `run` return the recorded result, and entering the context manager
+    raises `AlreadyDone`.
 
     Args:
         name: The name of the job.
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; a block then raises `AlreadyRunning`. Verifying
-            that the process is alive takes up to about half its `ttl`. If it has died, this call runs the job.
+        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
+            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
+            the job.
         on_lost: As for `lock`.
 
     Raises:
@@ -225,7 +227,7 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         """Start a run and return its guard, to be used as a context manager.
 
         Raises:
-            AlreadyDone: If the job has succeeded before. The exception has its `result`.
+            AlreadyDone: If the job has already succeeded. The exception's `result` holds the job's result.
             AlreadyRunning: If `wait` is False and another process is running the job.
             OnceFailed: If all attempts have failed.
             LockTimeout: If another process was still running the job when the timeout expired.
@@ -234,16 +236,17 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         return await self._acquire(self._timeout)
 
     async def run(self, function: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Run the function unless the job is done, and return its result, whichever process produced it.
+        """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
-        The result passes through JSON, so a tuple becomes a list. It is None if the call was skipped because `wait` is
-        False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
+        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped because `wait`
+        is False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
 
         Raises:
             OnceFailed, LockTimeout, RequestError: As for `begin`.
             LockLost: If ownership was lost during the run. The job is not recorded as done.
-            OutcomeUnknown: If the function returned, but that may not have been recorded.
-            UsageError: If the function is of the wrong kind, or its result cannot be recorded.
+            OutcomeUnknown: If the function returned, but its completion may not have been recorded.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or its result cannot be
+                recorded.
         """
         async_check_callback(function)
         try:
@@ -260,7 +263,8 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         async_check_function(function)
         self._per_call(function)
@@ -280,10 +284,10 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         return await run_async(self._job().status(client_deadline(self._client, timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Delete the record of the job, so that it runs again. This waits for a run in progress.
+        """Delete the record of the job so that it can run again. This waits for any run in progress.
 
         Raises:
-            LockTimeout: If the job was still running when the timeout expired, which defaults to the client's.
+            LockTimeout: If the job was still running when the timeout expired. The default is the client's timeout.
             RequestError: If a request fails.
         """
         limit = self._client.timeout if timeout is DEFAULT else timeout

@@ -63,8 +63,8 @@ BackgroundRunner = Callable[[Callable[[Backend], Coroutine[Any, Any, None]]], ob
 def assign_shards(members: Collection[str], owners: Mapping[int, str], shards: int) -> dict[int, str]:
     """Assign shards evenly, moving as few as possible.
 
-    If the shards do not divide evenly, the members that currently own the most get one extra. Unowned shards are handed
-    out in order of member name.
+    If the shards do not divide evenly, the members that currently own the most get one extra. Unowned shards are
+    assigned in order of member name.
 
     Args:
         members: Names of the members.
@@ -95,14 +95,14 @@ def assign_shards(members: Collection[str], owners: Mapping[int, str], shards: i
 
 
 class GroupKeys:
-    """The keys of one group, for a member that uses a certain number of shards.
+    """The keys of one group, for a member with a given shard count.
 
     Attributes:
         start: First key of the group.
         end: End of the group's key range.
         members: Prefix of the members' keys.
-        all_shards: Prefix of the owners' keys, for any number of shards.
-        shards: Prefix of the owners' keys, for this member's number of shards.
+        all_shards: Prefix of the owners' keys, for any shard count.
+        shards: Prefix of the owners' keys, for this member's shard count.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -121,7 +121,7 @@ class GroupMirror(DiffMirror[Any]):
 
     Attributes:
         members: The number of shards that each member uses.
-        owners: The key of each shard's owner, for this member's number of shards.
+        owners: The key of each shard's owner, for this member's shard count.
         others: Owner keys that use a different shard count, with that count.
         revision: The revision of the latest observed change.
     """
@@ -207,7 +207,7 @@ async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
 
 
 class ShardChange(NamedTuple, Generic[S]):
-    """A shard was gained or lost.
+    """A change in which this member gained or lost a shard.
 
     Attributes:
         gained: True if the shard was gained.
@@ -268,7 +268,7 @@ class Share(GroupMirror):
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
-        self._retry = False  # A claim got no response, or ran out of time.
+        self._retry = False  # A claim got no response or timed out.
         self._outvoted = False  # Most members use a different shard count.
 
     @property
@@ -471,15 +471,15 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
     """Divides shards among the members of a group: ``async with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
-    never has two owners at a time.
+    shards are rebalanced with as few moves as possible, so that the members' shard counts differ by at most one. A
+    shard never has two owners at a time.
 
     Args:
         name: The name of the group.
         shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
             time; members with the new number own nothing until they are the majority.
         on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
-            loop in asyncio and otherwise in a separate thread.
+            loop in asyncio, or in a separate thread in blocking code.
         grace: The time limit for `on_release`, after which the shards are released regardless.
         ttl: How long it takes to reassign the shards of a crashed member.
         timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
@@ -510,14 +510,14 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
     ) -> None:
         self.name: Final = name
         self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
-        GroupKeys(name, shards)  # checks the name
+        GroupKeys(name, shards)  # validates the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
         super().__init__(client, timeout, f"the shards of {name!r}")
 
     @property
     def owned(self) -> Mapping[int, AsyncShard]:
-        """The shards that this member currently owns and is not releasing, by number. Each is a guard.
+        """The guards of the shards that this member currently owns and is not releasing, by shard number.
 
         Raises:
             UsageError: If the partitioner has not been opened.

@@ -67,10 +67,13 @@ _RUN_ID: Final = re.compile(r"[0-9a-f]{16}")
 class PartState(enum.Enum):
     """The state of a part.
 
-    RUNNING: Its worker is reporting progress.
-    FINISHED, FAILED: Its worker has ended it.
-    VANISHED: Its worker died, or was disconnected for longer than its lease's TTL. It may come back.
-    MISSED: It ended while the watcher was disconnected, and the outcome is unknown.
+    RUNNING: The worker is reporting progress.
+
+    FINISHED, FAILED: The worker has ended the part.
+
+    VANISHED: The worker died, or was disconnected for longer than its lease's TTL. It may reconnect.
+
+    MISSED: The part ended while the watcher was disconnected, and the outcome is unknown.
     """
 
     RUNNING = "running"
@@ -102,7 +105,7 @@ class ProgressPart:
         total: The total amount of work; None if unknown.
         message: The worker's latest message.
         state: State of the part.
-        error: Why it failed; empty if it did not.
+        error: The reason for the failure; empty if the part has not failed.
         run: The worker's attempt at this part. Later attempts compare greater.
     """
 
@@ -250,9 +253,9 @@ class ProgressStatus:
 
     @property
     def state(self) -> PartState | None:
-        """RUNNING if any part is running; otherwise FAILED, VANISHED or MISSED if any part is; otherwise FINISHED.
+        """The state of the job: the first of RUNNING, FAILED, VANISHED, MISSED and FINISHED that any part is in.
 
-        None if there are no parts.
+        This is None if there are no parts.
         """
         states = {part.state for part in self.parts}
         return next((state for state in PartState if state in states), None)  # in order of definition
@@ -299,11 +302,11 @@ class StatusMirror(Mirror[ProgressStatus]):
     def _update(self, item: KeyValue) -> ProgressPart | None:
         part = parse_part(self._keys, item)
         if part is None:
-            self._warn_once("ignoring the key %r among the parts of a job: it is not a part", item.key)
+            self._warn_once("ignoring key %r, which is not a valid part of a job", item.key)
             return None
         known = self._parts.get(part.name)
-        # Ignore reports from a worker whose part another worker has restarted, and those that arrive after their run
-        # has ended.
+        # Ignore reports for a part that another worker has restarted, and reports that arrive after their run has
+        # ended.
         if known is None or part.run > known.run or (part.run == known.run and known.state not in ENDED):
             self._parts[part.name] = part
         return part
@@ -410,7 +413,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
             await run_async(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
-            assert self._declared is not None  # a part always has one
+            assert self._declared is not None  # always set for a part
             # If the outcome could not be written, the client writes it to the running part's key before deleting that
             # key, so that watchers still see it.
             await run_async(self._declared.withdraw(last_value))
@@ -419,14 +422,14 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
 class AsyncProgress:
     """Report or watch a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
-    raised. `status` and `changes` combine all parts of the job.
+    The block represents one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an
+    exception was raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        job: The name of the job. Use a new name each time the job runs, because ended parts are kept for an hour.
         total: The total amount of work in this part; None if unknown.
         part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
-        ttl: How long after a worker crashes its part becomes VANISHED.
+        ttl: How long it takes for a crashed worker's part to become VANISHED.
         timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
@@ -465,7 +468,7 @@ class AsyncProgress:
         return f"<{type(self).__name__} {self._keys.job!r}>"
 
     async def begin(self) -> AsyncReporter:
-        """Start a part without a block. End it with `AsyncReporter.finish` or `AsyncReporter.fail`.
+        """Start a part without a context manager. End it with `AsyncReporter.finish` or `AsyncReporter.fail`.
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
@@ -517,7 +520,7 @@ class AsyncProgress:
                 running.
 
         Raises:
-            UsageError: If the number is invalid.
+            UsageError: If `parts` is invalid.
             RequestRefused, ClosedError.
         """
         return self._statuses(check_int(parts, "parts", minimum=1))

@@ -18,7 +18,7 @@ MAX_ERROR_LENGTH: Final = 500
 
 
 class RunOutcome(enum.Enum):
-    """The state of a run. FAILED means that it raised an exception, LOST that its process died or lost ownership."""
+    """The state of a run: FAILED if it raised an exception, LOST if its process died or lost ownership."""
 
     RUNNING = "running"
     DONE = "done"
@@ -32,9 +32,9 @@ class JobRun:
 
     Attributes:
         outcome: The state of the run.
-        by: The process, and its thread or task.
+        by: The process that ran the job, and its thread or task.
         began: When the run started.
-        ended: When it finished, or 0 if no end was recorded.
+        ended: When the run finished, or 0 if no end was recorded.
         attempts: How many times the job has been started, including this run.
         error: The exception that the run raised, as a string.
         result: The job's return value, decoded from JSON.
@@ -103,4 +103,4 @@ def parse_run(item: KeyValue) -> JobRun:
             place=str(fields["place"]),
         )
     except PARSE_ERRORS as error:
-        raise UsageError(f"the value of {item.name!r} is not a run of a job: {item.value[:80]!r}") from error
+        raise UsageError(f"the value of {item.name!r} is not a job run record: {item.value[:80]!r}") from error

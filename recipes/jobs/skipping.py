@@ -1,8 +1,8 @@
 """Decides whether work may be skipped because another process holds its key.
 
-The key alone proves nothing: it outlives a killed process by up to one TTL, and that is exactly when a task queue
-redelivers the process's task. The proof is a renewal of the holder's lease, or a write to its key, with which a holder
-reports success.
+The key alone is not enough: it outlives a killed process by up to one TTL, which is exactly when a task queue
+redelivers that process's task. The holder is known to be alive only if it renews its lease, or writes to its key to
+report success.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ async def enter_or_skip(
 
 
 async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
-    """Wait until the first process in a queue proves to be alive, or reports success.
+    """Wait until the first process in a queue is confirmed to be alive or reports success.
 
-    That takes up to half its TTL plus two seconds.
+    This takes up to half its TTL plus two seconds.
 
     Args:
         backend: The backend for all requests.
@@ -90,10 +90,10 @@ async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
 
 
 class _LeaseObserver:
-    """Detects that the expiry time of another client's lease has moved.
+    """Detects changes to the expiry time of another client's lease.
 
     Attributes:
-        stalled: The server was unresponsive, so it may have moved the expiry time itself.
+        stalled: Whether the server was unresponsive, in which case it may have extended the lease itself.
     """
 
     def __init__(self, backend: Backend, holder: KeyValue) -> None:

@@ -84,7 +84,7 @@ class UniqueRuns(Generic[G]):
                 await self._backend.txn(report, deadline=self._backend.now() + NO_WAIT)
             return
         retrier = Retrier(self._backend, None, guard._session)
-        with suppress(LeaseLost, LeaseNotFound):  # the latter: the period ended during an outage
+        with suppress(LeaseLost, LeaseNotFound):  # LeaseNotFound: the period ended during an outage
             lease = await retrier.repeat(functools.partial(self._backend.grant, left))
             if not (await retrier.txn(Txn(guard.proof, (Put(self._done, by, lease),)))).succeeded:
                 guard._mark_lost()
@@ -113,16 +113,19 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
     """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
-    arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
+    arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. None only prevents overlap.
-        on_conflict: What to do if the work is running or has already run in this period. "wait" waits. "raise"
-            immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None, but first verifies that the other
-            process is alive, which takes up to about half its `ttl`. If it has died, this call runs the work.
+        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+            from overlapping.
+        on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
+            "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
+            other process is alive, which takes up to about half its `ttl`. If that process has died, this call runs the
+            work.
         ttl: As for `lock`.
-        timeout: How long "wait" waits before raising `LockTimeout`. The default is to wait forever.
+        timeout: How long to wait with ``on_conflict="wait"`` before raising `LockTimeout`. The default is to wait
+            forever.
         on_lost: As for `lock`.
 
     Raises:
@@ -164,8 +167,8 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         Raises:
             AlreadyRunning, AlreadyDone: If there is a conflict and `on_conflict` is "raise".
             LockTimeout: If `on_conflict` is "wait" and the timeout expired.
-            LockLost: If ownership was lost during the run, so that another run may have overlapped with it.
-            UsageError: If the function is of the wrong kind.
+            LockLost: If ownership was lost during the run. Another run may have overlapped with it.
+            UsageError: If the function's type (plain or coroutine) does not match the client.
             RequestError: If a request fails.
         """
         async_check_callback(function)
@@ -182,7 +185,8 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         async_check_function(function)
         self._per_call(function)

@@ -12,7 +12,7 @@ from coord.recipes._base.owner import OwnerInfo, parse_owner
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """A holder of a lock, or a waiter.
+    """A holder or waiter of a lock.
 
     Attributes:
         position: The position in the queue, starting at 0.

@@ -49,7 +49,7 @@ class LockWait:
         name: Name of the lock.
         waiter: The waiter.
         blockers: The contenders that it waits for.
-        any_of: True if any one blocker releasing is enough, as with a semaphore; False if all of them must.
+        any_of: True if a release by any one blocker is enough, as with a semaphore; False if all must release.
     """
 
     name: str
@@ -67,7 +67,7 @@ class LockState:
     """One lock with its holders and waiters.
 
     Attributes:
-        name: Its name.
+        name: The name of the lock.
         kind: "lock" (also for an election), "rwlock" or "semaphore".
         contenders: Holders and waiters, in order of arrival.
         permits: The number of permits of a semaphore, otherwise 0.
@@ -106,7 +106,7 @@ class LockGraph:
 
     Attributes:
         revision: The revision at which they were read.
-        locks: Ordered by name.
+        locks: The locks, ordered by name.
     """
 
     revision: int
@@ -130,7 +130,7 @@ class LockGraph:
     def cycles(self) -> list[tuple[LockWait, ...]]:
         """Return the deadlocks, as cycles of waits that have no owner in common.
 
-        An owner that waits for a lock that it holds forms a cycle of length one.
+        An owner waiting for a lock that it already holds forms a cycle of length one.
         """
         edges = {
             owner: dict(sorted({who(each): wait for wait in own for each in wait.blockers}.items()))
@@ -178,7 +178,7 @@ def _owner_in_cycle(edges: Edges) -> str | None:
 
 
 def _shortest_cycle(owner: str, edges: Edges) -> tuple[LockWait, ...]:
-    """Return the shortest cycle through an owner that is part of one."""
+    """Return the shortest cycle through an owner that is known to be on a cycle."""
     paths: deque[tuple[str, tuple[LockWait, ...]]] = deque([(owner, ())])
     seen = {owner}
     while True:
@@ -262,7 +262,7 @@ def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[byt
 async def async_lock_graph(client: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    This lists every key with that prefix, so pass one if the store contains a lot of other data.
+    This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

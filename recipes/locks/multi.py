@@ -1,7 +1,7 @@
 """Several locks, acquired together or not at all.
 
-The locks are acquired one by one in sorted order, so callers with overlapping sets cannot deadlock. A caller that gives
-up releases the locks that it has already acquired.
+The locks are acquired one by one in sorted order, so callers with overlapping sets cannot deadlock. A caller that times
+out or fails releases the locks that it has already acquired.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ MAX_NAMES: Final = 100
 async def take_all(
     backend: Backend, names: Sequence[bytes], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
 ) -> G:
-    """Like `WaitQueue.take`, for several names. If one of them is lost along the way, start again with the first."""
+    """Like `WaitQueue.take`, for several names. If one of them is lost in the meantime, start over."""
 
     async def attempt(session: Session) -> G:
         kept: list[Turn] = []
@@ -108,14 +108,14 @@ class AsyncMultiGuard(MultiGuardBase, AsyncGuard):
 
 
 class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
-    """Several locks, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, acquired together: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
         names: The names of up to 100 locks.
         ttl: As for `lock`.
-        timeout: As for `lock`. It covers all names together.
+        timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
 
     Raises:

@@ -36,7 +36,7 @@ class SharedHold:
     """An owner's key and the guards that share it. The key is deleted if all guards are garbage-collected.
 
     Attributes:
-        ownership: The place in the queue.
+        ownership: The position in the queue.
         gone: Whether the server has reported the key as deleted.
     """
 
@@ -143,9 +143,9 @@ class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
 
 
 _holds: weakref.WeakKeyDictionary[object, Holds] = weakref.WeakKeyDictionary()
-"""By backend."""
+"""The held locks of each backend."""
 
-fork.call_in_child(_holds.clear)  # a child holds nothing, and its copies may be locked
+fork.call_in_child(_holds.clear)  # a child holds no locks, and the inherited mutexes may be locked
 
 
 class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):

@@ -6,7 +6,7 @@ a release is a single deletion and permits cannot leak.
 The first waiter watches all holders. Every other waiter watches its predecessor, which rewrites its key when it obtains
 a permit. A release therefore wakes at most two waiters.
 
-The first user stores the number of permits. Callers that pass a different number are rejected.
+The first caller stores the number of permits. Callers that pass a different number are rejected.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 
-MAX_PERMITS: Final = 10_000  # a waiter reads this many keys
+MAX_PERMITS: Final = 10_000  # a waiter reads up to this many keys
 
 
 class PermitQueue(WaitQueue):
     """The queue for the permits of one name.
 
     Args:
-        backend: The client.
+        backend: The backend for all requests.
         name: Name of the semaphore.
         permits: The number of permits that the caller expects.
     """
@@ -161,7 +161,7 @@ class AsyncPermit(AsyncGuard):
 class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     """A fair semaphore, like `threading.BoundedSemaphore`: ``async with client.semaphore("pool", 3): ...``.
 
-    It has the interface of `lock`, so only the holder of a permit can release it.
+    The semaphore has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
         name: The name of the semaphore.
@@ -171,7 +171,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If the name is empty, or `value` or a duration is invalid.
 
     Example:
         >>> import coord
@@ -203,12 +203,12 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
 
     async def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the number of permits for all clients. Current holders keep theirs.
+        """Change the number of permits for all clients. Current holders keep their permits.
 
         Objects that were created with the old number raise `UsageError` from then on.
 
         Raises:
-            UsageError: If the number is invalid.
+            UsageError: If the number of permits is invalid.
             CallTimeout: If the timeout expired. The change may have been applied.
             RequestRefused, HistoryLost, ClosedError.
         """

@@ -1,7 +1,7 @@
 """Monitors: an ordered stream of the membership events of a party.
 
-A member marks its key before deleting it, so a monitor can distinguish leaving from an expired lease. If the relevant
-history has been compacted, the member is reported as missed.
+A member marks its key before deleting it, so a monitor can distinguish an explicit leave from an expired lease. If the
+relevant history has been compacted, the member is reported as missed.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ class MonitorEventKind(enum.Enum):
 
     JOINED: The member joined, or was present when monitoring started.
 
-    UPDATED: Its metadata changed.
+    UPDATED: The member's metadata changed.
 
-    LEFT: It left the party explicitly.
+    LEFT: The member left the party explicitly.
 
-    VANISHED: Its lease ended because its process died, was disconnected for too long, or closed its client.
+    VANISHED: The member's lease ended because its process died, was disconnected for too long, or closed its client.
 
-    MISSED: It is gone for an unknown reason: the history was compacted, or another client overwrote its key.
+    MISSED: The member is gone for an unknown reason: the history was compacted, or another client overwrote its key.
     """
 
     JOINED = "joined"
@@ -45,7 +45,7 @@ class MonitorEvent:
     """A membership event in a party.
 
     Attributes:
-        kind: What happened.
+        kind: The kind of event.
         member: The member after the event, or before it if the member is gone.
         revision: The revision at which the event was observed.
     """
@@ -96,10 +96,10 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
 
 
 class AsyncMonitor(Named):
-    """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
+    """A stream of a party's membership events: ``async for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
-    slow consumer does not delay others, and misses only events that have been compacted.
+    slow consumer does not delay others and misses only events that have been compacted.
 
     Args:
         party: The name of the party.

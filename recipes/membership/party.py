@@ -1,4 +1,4 @@
-"""Parties: groups of processes that can see each other.
+"""Parties: groups of processes that can list each other.
 
 A member is a key, ``coord/parties/<party>/<id>``, attached to its client's lease. Because the store does not report why
 a key was deleted, a member marks its value as ``leaving`` first. This lets `coord.recipes.membership.monitor`
@@ -49,7 +49,7 @@ class PartyMember:
         party: Name of the party.
         id: The member's ID, which is unique within the party.
         metadata: Metadata provided by the member.
-        revision: Revision at which the member joined. 0 before it is stored.
+        revision: The revision at which the member joined; 0 until it is stored.
         leaving: Whether the member has announced that it is leaving.
     """
 
@@ -100,7 +100,7 @@ def parse_member(item: KeyValue) -> PartyMember | None:
     facts: Any = json.loads(item.value)
     found = new_member(unquote(party, errors="strict"), facts.get("metadata", {}), name)
     if not slash or found.key != item.key:
-        return None  # The name is quoted differently, and one member must not have two keys.
+        return None  # The name uses non-canonical quoting, and one member must not have two keys.
     return replace(found, revision=item.create_revision, leaving=facts.get("leaving") is True)
 
 
@@ -149,7 +149,8 @@ class PartyMirror(PartyMirrorBase[PartyChange]):
 class AsyncMembership(AsyncEphemeral[PartyMember]):
     """This process's membership in a party, as returned by `AsyncParty.join`.
 
-    It lasts for the duration of an ``async with`` block, or from `open` until it or the client is closed.
+    The membership lasts for the duration of an ``async with`` block, or from `open` until this object or the client is
+    closed.
     """
 
     @property
@@ -165,7 +166,7 @@ class AsyncMembership(AsyncEphemeral[PartyMember]):
 
         Raises:
             UsageError: If the metadata is not a mapping of strings to strings.
-            CallTimeout: If it was not stored in time. The client keeps trying.
+            CallTimeout: If the metadata was not stored in time. The client keeps trying in the background.
             RequestRefused, ClosedError: If the request fails permanently.
         """
         return await run_async(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
@@ -177,8 +178,8 @@ class AsyncMembership(AsyncEphemeral[PartyMember]):
 class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
     """A group of cooperating processes: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
 
-    `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
-    manager, `members` lists the current members, and `changes` yields them and every later change.
+    `join` makes this process a member, and `wait` waits for a given number of members. While the party is open as a
+    context manager, `members` lists the current members, and `changes` yields them followed by every change.
 
     Args:
         name: The name of the party.
@@ -196,7 +197,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
     """
 
     def __init__(self, client: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> None:
-        party_prefix(name)  # checks the name
+        party_prefix(name)  # validates the name
         self.name: Final = name
         super().__init__(client, timeout, f"the members of {name!r}")
 
@@ -245,11 +246,11 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.
 
         Args:
-            count: Number of members. 0 returns the current members immediately.
+            count: The number of members to wait for. With 0, the current members are returned immediately.
             timeout: How long to wait. The default is to wait forever; 0 does not wait.
 
         Raises:
-            WaitTimeout: If there were fewer members when the timeout expired.
+            WaitTimeout: If the party had fewer than `count` members when the timeout expired.
             CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
             RequestRefused, ClosedError: If a request fails permanently.

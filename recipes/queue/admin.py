@@ -1,4 +1,4 @@
-"""Lists the jobs that are in progress or dead, revives dead jobs, and purges a queue."""
+"""Lists in-progress and dead jobs, requeues dead jobs, and purges a queue."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class ActiveJob:
         id: The ID that `put` returned.
         value: The encoded item.
         attempts: How many times the job has been delivered, including this time.
-        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
-        lease: The consumer's lease. The job is redelivered if it expires or is revoked.
+        put_at: The Unix time at which the job was enqueued, by the producer's clock; 0 if unknown.
+        lease: The consumer's lease. The job is redelivered if this lease expires or is revoked.
     """
 
     id: str
@@ -37,14 +37,14 @@ class ActiveJob:
 
 @dataclass(frozen=True, slots=True)
 class DeadJob:
-    """A job that has used all its attempts.
+    """A job that has exhausted its attempts.
 
     Attributes:
         id: The ID that `put` returned.
         value: The encoded item.
         attempts: How many times the job was delivered.
         reason: Why the last attempt failed.
-        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
+        put_at: The Unix time at which the job was enqueued, by the producer's clock; 0 if unknown.
     """
 
     id: str

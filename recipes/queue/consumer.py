@@ -87,7 +87,7 @@ class Consumer:
         """Requeue the job that an interrupted `take` may have claimed, so that the attempt does not count."""
         retrier = Retrier(self._backend, self._backend.now() + UNDO_SECONDS, ticket.session)
         try:
-            # Deleting a key that never exists makes this a write, which is applied after any claim in progress.
+            # Deleting a nonexistent key makes this a write, which is applied after any claim in progress.
             found = await retrier.txn(Txn(then=(Get(ticket.key), Delete(ticket.key + b"/"))))
             if (claim := await self._recover_claim(ticket, found, retrier)) is not None:
                 await claim.undo(retrier.deadline)
@@ -194,7 +194,7 @@ class Consumer:
         return until if deadline is None else min(until, deadline)
 
     def _page_with(self, page: HeadPage, ready: list[WatchEvent], revision: int) -> HeadPage | None:
-        """Return the page of an empty queue after one new job was put; None in any other case."""
+        """Return the page of an empty queue after one new job was enqueued; None in any other case."""
         item = ready[0].item
         entry = parse_ready(self._keys, item)
         if not page.gate_open or len(ready) > 1 or item.value or entry is None:

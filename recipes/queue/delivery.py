@@ -21,8 +21,8 @@ A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
 class Received(list[J]):
     """The unsettled jobs that one thread or task has received from `get`, oldest first.
 
-    `task_done` does not name its job. While several jobs are outstanding, its calls are therefore only counted, so that
-    a crash in the middle of a batch loses none of them.
+    `task_done` does not specify a job. While several jobs are outstanding, its calls are therefore only counted, so
+    that a crash in the middle of a batch loses none of the jobs.
 
     Attributes:
         done: The number of calls to `task_done`.
@@ -31,7 +31,7 @@ class Received(list[J]):
     done = 0
 
     def drain(self) -> list[tuple[J, bool]]:
-        """Remove all jobs, and return each with whether it succeeded. The newest `done` jobs did."""
+        """Remove all jobs and return each with a success flag. The newest `done` jobs count as successful."""
         outcomes = [(job, position >= len(self) - self.done) for position, job in enumerate(self)]
         self.clear()
         self.done = 0

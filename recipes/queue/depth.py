@@ -22,7 +22,7 @@ class QueueDepth:
         ready: Jobs that are waiting for a consumer, including those whose consumer has died.
         taken: Jobs in progress.
         delayed: Jobs that are not due yet.
-        dead: Jobs that have used all their attempts.
+        dead: Jobs that have exhausted their attempts.
     """
 
     ready: int
@@ -64,7 +64,7 @@ async def wait_for_depth(
         if (needed := excess(depth)) <= 0:
             return
         limit.check_may_wait()
-        # Each departing job deletes at least one key, so counting again any earlier would be wasted work.
+        # Each removed job deletes at least one key, so recounting any earlier would be wasted work.
         await retrier.watch(targets, revision + 1, _after_events(needed))
 
 

@@ -1,8 +1,8 @@
 """The gate, a key that pauses and resumes delivery for all consumers of a queue.
 
-Jobs can be taken while the key says "open". While it says "closed", a consumer opens it as soon as its `QueueGate`
-condition holds. While it says "paused", only ``resume()`` opens it. A missing key counts as closed for a queue with a
-condition, and as open otherwise.
+Jobs can be taken while the key's value is "open". While it is "closed", a consumer opens the gate as soon as its
+`QueueGate` condition holds. While it is "paused", only ``resume()`` opens the gate. A missing key counts as closed for
+a queue with a condition, and as open otherwise.
 """
 
 from __future__ import annotations

@@ -150,7 +150,7 @@ class QueueHead:
         none_requeued = Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision)
         compares = [missing(claim), none_requeued, self.gate_unchanged(page)]
         if priority := candidates[-1].entry.priority:
-            # No job with a higher priority has been put since the page was read.
+            # No job with a higher priority has been enqueued since the page was read.
             end = keys.ready + b"%02x/" % priority
             compares.append(Compare(keys.ready, Attribute.CREATE, Relation.LESS, page.revision + 1, end))
         nested: tuple[Op, ...] = ()

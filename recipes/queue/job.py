@@ -23,8 +23,8 @@ class JobBase(GuardBase):
         id: The ID that `put` returned.
         value: The item as bytes.
         attempts: How many times the job has been delivered, including this time.
-        priority: From 0 (first) to 255 (last).
-        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
+        priority: From 0 (delivered first) to 255 (delivered last).
+        put_at: The Unix time at which the job was enqueued, by the producer's clock; 0 if unknown.
     """
 
     _kind: ClassVar[str] = "Job"
@@ -42,7 +42,7 @@ class JobBase(GuardBase):
 
     @property
     def item(self) -> Any:
-        """The item that was put: a str, bytes, or a value decoded from JSON."""
+        """The item that was enqueued: a str, bytes, or a value decoded from JSON."""
         return self._claim.content.item
 
     @property
@@ -52,12 +52,12 @@ class JobBase(GuardBase):
 
     @property
     def producer(self) -> str:
-        """The thread or task, process and host that put the job."""
+        """The thread or task, process and host that enqueued the job."""
         metadata = self._claim.content.metadata
         return f"{metadata.get('task') or 'pid'} {metadata.get('pid', 0)} on {metadata.get('host', '?')}"
 
     def extend(self, visibility_timeout: Duration | None = None) -> None:
-        """Restart the visibility timeout, optionally with a different length. Does nothing if the queue has none.
+        """Restart the visibility timeout, optionally with a new duration. Has no effect if the queue has none.
 
         Raises:
             JobLost: If the job was lost.
@@ -96,7 +96,7 @@ class JobBase(GuardBase):
             if error is None and self.state not in ENDED:
                 await self._ack(DEFAULT)
             elif error is not None and self.state not in ENDED:
-                with contextlib.suppress(CoordError):  # the block's exception wins; the release also requeues
+                with contextlib.suppress(CoordError):  # prefer the block's exception; releasing also requeues
                     await self._fail(error)
         finally:
             await self._release()

@@ -1,4 +1,4 @@
-"""Puts jobs into a queue.
+"""Enqueues jobs.
 
 Each put increments a receipt (see `coord.recipes._base.receipts`), so it can be retried after a lost response. The job
 is enqueued once, even if it has already been consumed by the time of the retry.
@@ -26,7 +26,7 @@ from coord.recipes.queue.depth import wait_for_depth
 from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys
 
 EXPIRED_KEYS_PER_PUT: Final = 4
-"""How many expired deduplication keys a put deletes. It adds only one, so they cannot pile up."""
+"""How many expired deduplication keys a put deletes. Each put adds only one, so they cannot accumulate."""
 
 MAX_REVISION_AGE: Final = 1.0
 """Maximum age, in seconds, of the revision in a new job's slot. An older one would put the job on every page."""
@@ -51,7 +51,7 @@ class NewJob(NamedTuple):
 
 
 class Producer:
-    """Puts jobs into one queue. Thread-safe.
+    """Enqueues jobs in one queue. Thread-safe.
 
     Args:
         backend: Sends the requests.
@@ -89,7 +89,7 @@ class Producer:
         """Wait for free space, then put. Producers take turns, so that they cannot exceed the limit together."""
         retrier = Retrier(self._backend, options.deadline, session)
         if job.dedup_key is not None:
-            # A duplicate needs no space, and its original may be the very job that fills the queue.
+            # A duplicate needs no space, and its original may be the job that fills the queue.
             original = self._original((await retrier.read(Get(self._keys.dedup_keys + job.dedup_key))).first)
             if original is not None:
                 return original
@@ -132,7 +132,8 @@ class Producer:
             if not not_applied or found is None or found == expired:
                 raise PlaceLost
             if (original := self._original(found)) is not None:
-                # After a retry the receipt is dropped, or a late request could put the job once the key has expired.
+                # After a retry the receipt is dropped; otherwise a late request could enqueue the job once the key has
+                # expired.
                 if not repeated:
                     self._receipts.idle.append(receipt)
                 return original
@@ -155,7 +156,7 @@ class Producer:
     def _request(
         self, receipt: Receipt, job: NewJob, entry: QueueEntry, compares: tuple[Compare, ...], expired: KeyValue | None
     ) -> Txn:
-        """Return the transaction that puts a job. If it fails, it reads the receipt and the deduplication key."""
+        """Return the transaction that enqueues a job. If it fails, it reads the receipt and the deduplication key."""
         keys = self._keys
         put_entry = keys.put_ready(entry) if job.due is None else keys.put_delayed(entry, job.due)
         then: tuple[Op, ...] = (receipt.increment(), Put(keys.job_key(entry.job), job.content.encode()), put_entry)

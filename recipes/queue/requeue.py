@@ -1,6 +1,6 @@
 """Returns jobs to their queue: after a nack, after their consumer has died, and when their delay has passed.
 
-A requeued job keeps its original position. A job that has used all its attempts goes to the dead jobs instead.
+A requeued job keeps its original position. A job that has exhausted its attempts is marked as dead instead.
 
 There is no background process. Consumers requeue orphaned and due jobs before they take one. Each move compares what
 was read, so concurrent consumers cannot move a job twice.
@@ -56,7 +56,7 @@ class Requeuer:
         return (requeue, Put(self.keys.returned))
 
     def reset_ops(self, entry: QueueEntry, attempts: int) -> tuple[Op, ...]:
-        """Return the operations that requeue a job with a lower number of attempts."""
+        """Return the operations that requeue a job with a lower attempt count."""
         return (self.keys.put_ready(replace(entry, attempts=attempts)), Put(self.keys.returned))
 
     def has_orphans(self, page: HeadPage) -> bool:
@@ -101,7 +101,7 @@ class Requeuer:
     async def move_due(self, retrier: Retrier) -> HeadPage:
         """Make one batch of due jobs ready, and return the new head.
 
-        A job that was put with a delay joins the end of the queue. A job that was nacked with one keeps its position.
+        A job enqueued with a delay joins the end of the queue. A job nacked with a delay keeps its position.
         """
         keys = self.keys
         found = await retrier.read(

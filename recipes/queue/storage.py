@@ -169,7 +169,7 @@ class Content:
 
     @property
     def put_at(self) -> float:
-        """The Unix time at which the job was put; 0 if unknown."""
+        """The Unix time at which the job was enqueued; 0 if unknown."""
         since = self.metadata.get("since")
         return since if isinstance(since, float) else 0.0
 

@@ -33,7 +33,7 @@ class Balance:
         if name not in get_args(BalanceName):
             raise UsageError(f"balance must be one of {', '.join(get_args(BalanceName))}, got {name!r}")
         if (zone is not None) != (name == "zone_first"):
-            raise UsageError('balance="zone_first" needs zone=, the zone of the caller; no other balance takes it')
+            raise UsageError('balance="zone_first" requires zone=; other strategies do not accept it')
         self._name = name
         self._zone = None if zone is None else check_text(zone, "zone")
         self._rng = rng
@@ -44,7 +44,8 @@ class Balance:
         """Return the instance for the next request.
 
         Args:
-            instances: Non-empty, sorted by key, with positive weights. The same object is passed until they change.
+            instances: A non-empty sequence, sorted by key, with positive weights. The same object is passed until the
+                instances change.
             key: The routing key for "sticky".
             load: The number of requests in progress, by instance key.
 
@@ -63,7 +64,7 @@ class Balance:
                 return self._rng.choice([each for each, own in zip(instances, loads, strict=True) if own == least])
             case "sticky":
                 if key is None:
-                    raise UsageError('balance="sticky" chooses by a key: pick(key)')
+                    raise UsageError('balance="sticky" requires a key: call pick(key)')
                 return max(instances, key=lambda each: _score(key, each))
         return self._weighted(instances)
 

@@ -36,11 +36,11 @@ class Drain:
     Attributes:
         service: Name of the service.
         instance: The ID or address of the instance; None for the whole service.
-        address: The address that the instance had when it was drained, if known. The drain also applies to it.
-        reason: Why it was drained.
+        address: The instance's address when it was drained, if known. The drain also applies to this address.
+        reason: The reason for the drain.
         by: The process that added the drain.
-        since: When it was added, as a Unix time.
-        until: When it expires, as a Unix time; None if it lasts until it is removed.
+        since: The Unix time at which the drain was added.
+        until: The Unix time at which the drain expires; None if it lasts until it is removed.
     """
 
     service: str
@@ -106,7 +106,7 @@ class AsyncDrains(Named):
         duration: Duration | None = None,
         timeout: Timeout = DEFAULT,
     ) -> Drain:
-        """Drain an instance, replacing an earlier drain of the same name.
+        """Drain an instance, replacing any earlier drain that was added under the same ID or address.
 
         Args:
             instance: The instance, its ID or its address. None drains the whole service.
@@ -133,7 +133,8 @@ class AsyncDrains(Named):
     async def remove(self, instance: Instance | str | None = None, *, timeout: Timeout = DEFAULT) -> bool:
         """Remove the drains of an instance, or the drain of the whole service. Return False if there were none.
 
-        The two are independent: an instance receives requests again when neither it nor its service is drained.
+        Instance and service drains are independent: an instance receives requests again only when neither it nor its
+        service is drained.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.

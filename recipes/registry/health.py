@@ -61,8 +61,8 @@ class CheckRun:
     """One call of the check function.
 
     Attributes:
-        finished: The function has returned or raised.
-        counted: The result was recorded. A result that arrives after the timeout is ignored.
+        finished: Whether the function has returned or raised.
+        counted: Whether the result was recorded. A result that arrives after the timeout is ignored.
         task: The task that awaits a coroutine function.
     """
 
@@ -94,7 +94,7 @@ class HealthChecker:
         self.target: Callable[[], Callable[[bool], object] | None] = lambda: bool
         self.healthy = False
         self.error: Exception | None = None
-        self._failures = 0  # in a row
+        self._failures = 0  # consecutive failures
         self._lock = threading.Lock()
         self._stopped = False
 
@@ -131,7 +131,7 @@ class HealthChecker:
         except Exception as error:  # noqa: BLE001 - any error of the function is the result of the check
             self._ended(run, error)
         except BaseException as error:
-            self._ended(run, CheckFailed(f"the check ended with {error!r}"))
+            self._ended(run, CheckFailed(f"the check raised {error!r}"))
             raise
         else:
             self._returned(run, answer)
@@ -173,7 +173,7 @@ class HealthChecker:
             if (on_change := self.target()) is not None:
                 on_change(self.healthy)
         elif error is not None and not had_failed:
-            # Only the first of consecutive failures: a check may fail for days.
+            # Log only the first of consecutive failures, because a check may fail for days.
             logger.warning("the check of %s failed", self._label, exc_info=error)
 
 
@@ -221,5 +221,5 @@ def failure_of(answer: object) -> CheckFailed | None:
     """
     if inspect.iscoroutine(answer):
         answer.close()
-        return CheckFailed("the check returned a coroutine, which has to be awaited: register with coord.aio")
+        return CheckFailed("the check returned a coroutine; use coord.aio to register an async check")
     return CheckFailed("the check returned False") if answer is False else None

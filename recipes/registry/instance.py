@@ -1,7 +1,7 @@
 """Service instances and their stored form.
 
 An instance is one key, ``coord/services/<service>/<id>``, with a JSON value. Its state is set to LEAVING before the key
-is deleted, so that views can tell a deregistration from an expired lease. See layouts.py for other formats.
+is deleted, so that views can distinguish a deregistration from an expired lease. See layouts.py for other formats.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ class Instance:
 
     Attributes:
         service: Name of the service.
-        id: Unique among the instances of the service.
+        id: An ID that is unique within the service.
         address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings provided at registration.
-        weight: Relative share of requests; 0 to receive none.
-        zone: Its availability zone; empty if unknown.
-        revision: Create revision of its key; 0 before it is stored.
-        state: UP, or the reason that it receives no requests: UNHEALTHY, LEAVING, or a state from another version of
-            coord.
-        layout: How it is stored.
-        drained: Whether a drain applies to it; see `coord.drains`.
+        weight: The instance's relative share of requests; 0 to receive none.
+        zone: The availability zone; empty if unknown.
+        revision: The create revision of the instance's key; 0 until it is stored.
+        state: UP, or the reason why the instance receives no requests: UNHEALTHY, LEAVING, or a state from another
+            version of coord.
+        layout: The format in which the instance is stored.
+        drained: Whether a drain applies to the instance; see `coord.drains`.
     """
 
     service: str
@@ -196,5 +196,5 @@ def from_json(stored: Any, service: str, layout: Layout) -> Instance:
     item = KeyValue(stored["key"].encode(), stored["value"].encode(), revision, revision, 1, 0)
     found = parse_instance(item, service, layout)
     if found is None:
-        raise ValueError(f"{item.key!r} holds no instance")
+        raise ValueError(f"{item.key!r} is not a valid instance")
     return replace(found, drained=True) if stored.get("drained") else found

@@ -53,7 +53,7 @@ def _label(layout: str, service: str) -> str:
         UsageError: If the name is invalid.
     """
     if not re.fullmatch(r"[a-z0-9-]+", service):
-        raise UsageError(f'layout="{layout}" needs a service whose name has a-z, 0-9 and - only, got {service!r}')
+        raise UsageError(f'layout="{layout}" requires a service name with only a-z, 0-9 and -, got {service!r}')
     return service
 
 
@@ -66,7 +66,7 @@ _METADATA: Final = "Metadata"
 def _go_prefix(service: str) -> str:
     prefix = service + "/"
     if prefix == "/" or prefix.startswith("coord/"):
-        raise UsageError(f'layout="go" needs the name of a service that is not below coord/, got {service!r}')
+        raise UsageError(f'layout="go" requires a service name that is not under coord/, got {service!r}')
     return prefix
 
 
@@ -104,7 +104,7 @@ def _decode_traefik(value: bytes) -> tuple[str, dict[str, str]]:
 # --- CoreDNS: the services of SkyDNS
 
 _DNS_SECONDS: Final = 5
-"""How long resolvers may cache an address. Without this field, CoreDNS allows them 30 seconds or more."""
+"""How long resolvers may cache an address. Without this field, CoreDNS uses a TTL of 30 seconds or more."""
 
 
 def _encode_skydns(address: str, metadata: Mapping[str, str]) -> bytes:

@@ -25,11 +25,11 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
     The address comes from `given`, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A missing
     port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address.
 
-    The sockets of prometheus_client are ignored. So are all blocking sockets if the server runs on an `event_loop`,
-    which cannot serve them. Such ports usually open before the server's, and would be mistaken for it.
+    The sockets of prometheus_client are ignored, as are all blocking sockets if the server runs on an `event_loop`,
+    which cannot serve them. Such ports usually open before the server's and would be mistaken for it.
 
     Raises:
-        UsageError: If the port is not given, and the process listens on several.
+        UsageError: If no port is given and the process listens on several.
     """
     given = given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
     sockets = listening.listeners()
@@ -45,7 +45,7 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
         if not found:
             return None
         if len({number for _, number in found}) > 1:
-            raise UsageError(f"this process listens on several ports, {found}: give the address with its port")
+            raise UsageError(f"this process listens on several ports, {found}: include the port in the address")
         host, port = host or found[0][0], found[0][1]
     if host in ANY_HOST:
         host = _own_address()

@@ -1,4 +1,4 @@
-"""Panic mode: keeps using instances that disappeared all at the same time.
+"""Panic mode: keeps using instances that all disappeared at the same time.
 
 If most instances disappear within seconds without deregistering, the cause is more likely the store or the network than
 the instances themselves.
@@ -40,7 +40,7 @@ class PanicMode:
 
     Args:
         threshold: Panic mode starts when less than this fraction of the instances remains; 0 disables it.
-        window: The time within which the others must have vanished, in seconds.
+        window: The period within which the instances must have vanished, in seconds.
         duration: How long panic mode lasts, in seconds.
         minimum: Minimum number of vanished instances.
 
@@ -95,7 +95,7 @@ class PanicMode:
             self._total, self.until = present + gone, now + self.duration
             self._retain()
             logger.warning(
-                "%d of %d instances vanished within %g s and none was closed; they stay in use for %g s",
+                "%d of %d instances vanished within %g s without deregistering; they stay in use for %g s",
                 gone,
                 self._total,
                 self.window,

@@ -40,8 +40,8 @@ R = TypeVar("R")
 class AsyncRegistration(AsyncEphemeral[Instance]):
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
 
-    The instance is registered for the duration of the block. Without a block, call `open`; it then stays registered
-    until `close` is called or the client is closed. Creating the object does not contact the server.
+    The instance is registered for the duration of the block. Alternatively, call `open`; the instance then stays
+    registered until `close` is called or the client is closed. Creating the object does not contact the server.
 
     If the process dies, the instance expires after `ttl` seconds. If the lease is lost, for example in a long network
     partition, the instance is registered again automatically.
@@ -50,7 +50,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         service: The name of the service.
         address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings that are visible to clients.
-        weight: Relative share of requests; 0 to receive none.
+        weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
         ttl: How long the registration outlives a crashed process.
         id: An ID that is unique within the service. Random by default.
@@ -131,7 +131,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
 
         Raises:
             UsageError: If a field is invalid.
-            CallTimeout: If it was not stored in time; the client keeps trying.
+            CallTimeout: If the change was not stored in time. The client keeps trying in the background.
             RequestRefused, ClosedError.
         """
         fields = {"address": address, "metadata": metadata, "weight": weight, "zone": zone}
@@ -173,7 +173,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
             except ClosedError:
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
-                logger.error("%r at %s is not registered again: %s", self._value.service, self._value.id, error)
+                logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
 
 
 # --- Services: registered while their main function runs
@@ -201,7 +201,7 @@ class AsyncService:
     """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
+    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
     instance is deregistered promptly.
 
     Args:
@@ -239,7 +239,8 @@ class AsyncService:
         """Decorate a function so that the instance is registered while it runs.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the service name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the service name refers to.
         """
         async_check_function(function)
         name = CallName(self._service, function)

@@ -128,8 +128,8 @@ def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:
     [
         ("fastest", None, "round_robin, random, weighted, least_loaded, sticky, zone_first, got 'fastest'"),
         (None, None, "got None"),
-        ("zone_first", None, "needs zone="),
-        ("random", "a", "no other balance takes it"),
+        ("zone_first", None, "requires zone="),
+        ("random", "a", "other strategies do not accept it"),
         ("zone_first", "", "is empty"),
         ("zone_first", 5, "must be a str"),
     ],

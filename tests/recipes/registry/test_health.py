@@ -51,7 +51,7 @@ def test_results_that_fail() -> None:
     async def check() -> None: ...
 
     assert isinstance(failure_of(False), CheckFailed)
-    assert "to be awaited" in str(failure_of(check()))
+    assert "returned a coroutine" in str(failure_of(check()))
 
 
 @pytest.mark.parametrize(

@@ -221,7 +221,7 @@ def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixt
     made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
     other = registration_of(client, go(metadata={"v": "other"}), 10).settle()
     made._set_healthy(True)
-    assert "not registered again" in caplog.text
+    assert "could not be registered again" in caplog.text
     made.close()
     assert client.stored == ["a:1"]
     other.close()

@@ -186,7 +186,7 @@ def test_sticky_takes_text_or_bytes(place: Place, client: Moved) -> None:
     with View(client, "s", balance="sticky") as view:
         assert {view.pick("u1").id for _ in range(9)} == {view.pick(b"u1").id}
         assert len({view.pick(f"u{number}").id for number in range(100)}) == 4
-        with pytest.raises(UsageError, match="by a key"):
+        with pytest.raises(UsageError, match="requires a key"):
             view.pick()
         with pytest.raises(UsageError, match="str or bytes, got int"):
             view.pick(5)  # type: ignore[arg-type]  # the mistake
