@@ -135,7 +135,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
     ) -> AsyncLocks:
-        """Several locks, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
+        """Several locks, acquired together: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
         See `coord.aio.locks`.
         """
@@ -399,7 +399,7 @@ class AsyncRecipes:
         return AsyncParty(self, name, timeout=timeout)
 
     def monitor(self: RecipeClient, party: str) -> AsyncMonitor:
-        """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
+        """A stream of a party's membership events: ``async for event in client.monitor("workers").changes(): ...``.
 
         See `coord.aio.monitor`.
         """
@@ -465,7 +465,7 @@ class AsyncRecipes:
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
     ) -> Result:
-        """Run a function as one transaction, and return its result.
+        """Run a function as one transaction and return its result.
 
         See `coord.aio.stm`.
         """
@@ -593,7 +593,7 @@ class AsyncRecipes:
     def double_barrier(
         self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
     ) -> AsyncDoubleBarrier:
-        """Makes N parties enter and leave a block together: ``async with client.double_barrier("round", 3): ...``.
+        """A barrier that N parties enter and leave together: ``async with client.double_barrier("round", 3): ...``.
 
         See `coord.aio.double_barrier`.
         """

@@ -71,15 +71,16 @@ def lock(
 ) -> Lock:
     """A fair lock across processes: ``with client.lock("stock") as held: ...``.
 
-    It has the interface of `threading.Lock` and also works as a decorator. Waiters acquire it in order of arrival. It
-    is not reentrant; see `rlock`. It interoperates with Go's ``concurrency.Mutex`` and ``etcdctl lock``.
+    The lock has the interface of `threading.Lock` and also works as a decorator. Waiters acquire it in order of
+    arrival. It is not reentrant; see `rlock`. It interoperates with Go's ``concurrency.Mutex`` and ``etcdctl lock``.
 
     Args:
         name: The name of the lock.
         ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
             the lock can be held.
         timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
-        on_lost: Called with the guard if the lock is lost, on the event loop in asyncio and otherwise in a new thread.
+        on_lost: Called with the guard if the lock is lost. It runs on the event loop in asyncio, or in a new thread in
+            blocking code.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -142,8 +143,8 @@ def rwlock(
 ) -> RWLock:
     """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` have the interface of `lock`. They are not reentrant, so a reader that requests the write
-    lock deadlocks.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests
+    the write lock deadlocks.
 
     Args:
         name: The name of the lock.
@@ -179,7 +180,7 @@ def semaphore(
 ) -> Semaphore:
     """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
-    It has the interface of `lock`, so only the holder of a permit can release it.
+    The semaphore has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
         name: The name of the semaphore.
@@ -189,7 +190,7 @@ def semaphore(
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If the name is empty, or `value` or a duration is invalid.
 
     Example:
         >>> import coord
@@ -210,14 +211,14 @@ def locks(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[MultiGuard], object] | None = None,
 ) -> Locks:
-    """Several locks, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, acquired together: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
         names: The names of up to 100 locks.
         ttl: As for `lock`.
-        timeout: As for `lock`. It covers all names together.
+        timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
 
     Raises:
@@ -263,7 +264,7 @@ def synchronized(
 def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    This lists every key with that prefix, so pass one if the store contains a lot of other data.
+    This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -282,16 +283,17 @@ def election(
 ) -> Election:
     """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
-    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
-    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` apply to the most recent term won through this object.
+    Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
+    it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
+    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
-        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the length
+            of a term.
         timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
-        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
-            thread.
+        on_lost: Called with the guard if leadership is lost. It runs on the event loop in asyncio, or in a new thread
+            in blocking code.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -321,16 +323,18 @@ def once(
 ) -> Once:
     """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
-    One process at a time runs the job. If it raises an exception or its process dies, the next caller starts over.
-    After it has succeeded, the decorator and `run` return the recorded result, and a block raises `AlreadyDone`.
+    One process at a time runs the job. If the job raises an exception or its process dies, the next caller starts over.
+    Once the job has succeeded, the decorator and `run` return the recorded result, and entering the context manager
+    raises `AlreadyDone`.
 
     Args:
         name: The name of the job.
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; a block then raises `AlreadyRunning`. Verifying
-            that the process is alive takes up to about half its `ttl`. If it has died, this call runs the job.
+        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
+            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
+            the job.
         on_lost: As for `lock`.
 
     Raises:
@@ -362,16 +366,19 @@ def unique(
     """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
-    arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
+    arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. None only prevents overlap.
-        on_conflict: What to do if the work is running or has already run in this period. "wait" waits. "raise"
-            immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None, but first verifies that the other
-            process is alive, which takes up to about half its `ttl`. If it has died, this call runs the work.
+        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+            from overlapping.
+        on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
+            "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
+            other process is alive, which takes up to about half its `ttl`. If that process has died, this call runs the
+            work.
         ttl: As for `lock`.
-        timeout: How long "wait" waits before raising `LockTimeout`. The default is to wait forever.
+        timeout: How long to wait with ``on_conflict="wait"`` before raising `LockTimeout`. The default is to wait
+            forever.
         on_lost: As for `lock`.
 
     Raises:
@@ -403,8 +410,8 @@ def every(
 ) -> Every:
     """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
-    Each run starts at most once in the cluster. It also works as a decorator.
+    Every process starts the job. One of them is elected leader and runs it, and another takes over if the leader exits
+    or dies. Each run starts at most once in the cluster. This object can also be used as a decorator.
 
     Args:
         every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
@@ -414,13 +421,14 @@ def every(
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.
         offset: Delays every run by this duration: ``every("1d", offset="3h")``.
-        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        grace: How late a run may start. The minimum is one second. By default, a run may start until the next one is
+            due.
         keep: The number of runs to keep, from 1 to 1000.
         guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
-        UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
-            of range.
+        UsageError: If the name is empty, `keep` is out of range, or a duration, the cron expression or the time zone is
+            invalid.
 
     Example:
         >>> import coord
@@ -472,15 +480,15 @@ def partitioner(
     """Divides shards among the members of a group: ``with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
-    never has two owners at a time.
+    shards are rebalanced with as few moves as possible, so that the members' shard counts differ by at most one. A
+    shard never has two owners at a time.
 
     Args:
         name: The name of the group.
         shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
             time; members with the new number own nothing until they are the majority.
         on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
-            loop in asyncio and otherwise in a separate thread.
+            loop in asyncio, or in a separate thread in blocking code.
         grace: The time limit for `on_release`, after which the shards are released regardless.
         ttl: How long it takes to reassign the shards of a crashed member.
         timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
@@ -518,8 +526,8 @@ def register(
 ) -> Registration:
     """Register an instance of a service: ``with client.register("orders", "10.0.0.7:8080"): ...``.
 
-    The instance is registered for the duration of the block. Without a block, call `open`; it then stays registered
-    until `close` is called or the client is closed. Creating the object does not contact the server.
+    The instance is registered for the duration of the block. Alternatively, call `open`; the instance then stays
+    registered until `close` is called or the client is closed. Creating the object does not contact the server.
 
     If the process dies, the instance expires after `ttl` seconds. If the lease is lost, for example in a long network
     partition, the instance is registered again automatically.
@@ -528,7 +536,7 @@ def register(
         service: The name of the service.
         address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings that are visible to clients.
-        weight: Relative share of requests; 0 to receive none.
+        weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
         ttl: How long the registration outlives a crashed process.
         id: An ID that is unique within the service. Random by default.
@@ -574,7 +582,7 @@ def service(service: str, *, address: Address, **options: Unpack[RegisterOptions
     """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
+    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
     instance is deregistered promptly.
 
     Args:
@@ -607,13 +615,13 @@ def serving(
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
-    signal handler runs `drain` seconds later, so that clients stop using it before the port closes.
+    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
     missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
     of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Open it in the main thread, after the server has installed its signal handlers. Linux only.
+    Open this object in the main thread, after the server has installed its signal handlers. Only Linux is supported.
 
     Args:
         service: Name of the service.
@@ -663,10 +671,11 @@ def discover(
         balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
             "zone_first".
         zone: The caller's zone, for ``balance="zone_first"``.
-        panic_threshold: If instances vanish within seconds and less than this fraction remains, `pick` keeps using the
-            vanished ones for a minute. 0 disables panic mode.
-        tags: Include only instances whose metadata contains all of these.
-        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read those formats.
+        panic_threshold: If instances vanish within seconds of each other and less than this fraction remains, `pick`
+            keeps using the vanished instances for a minute. 0 disables panic mode.
+        tags: Include only instances whose metadata contains all of these entries.
+        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
+            and CoreDNS.
         cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
             view is opened.
         timeout: The timeout of the initial read.
@@ -740,8 +749,8 @@ def drains(service: str) -> Drains:
 def party(name: str, *, timeout: Timeout = DEFAULT) -> Party:
     """A group of cooperating processes: ``with client.party("workers").join({"role": "x"}) as me: ...``.
 
-    `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
-    manager, `members` lists the current members, and `changes` yields them and every later change.
+    `join` makes this process a member, and `wait` waits for a given number of members. While the party is open as a
+    context manager, `members` lists the current members, and `changes` yields them followed by every change.
 
     Args:
         name: The name of the party.
@@ -763,10 +772,10 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> Party:
 
 
 def monitor(party: str) -> Monitor:
-    """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
+    """A stream of a party's membership events: ``for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
-    slow consumer does not delay others, and misses only events that have been compacted.
+    slow consumer does not delay others and misses only events that have been compacted.
 
     Args:
         party: The name of the party.
@@ -804,9 +813,9 @@ def config(
 ) -> Config[T]:
     """A live, typed configuration: ``with client.config("/app/", Settings) as config: config.current``.
 
-    Each field is a key below the prefix. All fields are read at one revision and validated by the model, and `current`
-    is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then every
-    change. Methods that write, and `stored`, `history` and `diff`, also work without opening the configuration.
+    Each field is stored as a key under the prefix. All fields are read at one revision and validated by the model, and
+    `current` is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then
+    every change. `stored`, `history`, `diff` and the write methods also work without opening the configuration.
 
     A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
     that order.
@@ -817,14 +826,14 @@ def config(
         defaults: Default values, as a mapping or an instance of the model.
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
-            field ``db/host``. They are read once.
+            field ``db/host``. The variables are read once.
         cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
         keep: The number of changes to keep in the history.
         author: The author recorded in the history. Defaults to the process ID and hostname.
         id: Identifies this process in percentage rollouts. Defaults to the hostname.
         labels: Labels of this process, which rollouts can target.
-        on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
-            If it raises, it is retried until it succeeds.
+        on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
+            A call that raises is retried until it succeeds.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -860,8 +869,8 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
     """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
-    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
-    the existing keys, then every change.
+    lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
+    yields the existing keys, then every change.
 
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
@@ -869,7 +878,7 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty.
+        UsageError: If `key` is empty and ``prefix=False``.
 
     Example:
         >>> import coord
@@ -892,20 +901,21 @@ def stm(
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> Result:
-    """Run a function as one transaction, and return its result.
+    """Run a function as one transaction and return its result.
 
-    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
-    key that it has read, so it must not have other side effects. If it raises, nothing is written.
+    The function reads and writes through the `Transaction` that it receives. If another client changes a key that the
+    function has read, the function is retried, so it must not have other side effects. If it raises, nothing is
+    written.
 
     Args:
-        fn: The function.
+        fn: The function to run.
         isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
-        timeout: The total time for all runs. The default is the client's timeout.
+        timeout: The total time for all attempts. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If every run had a conflict.
+        TxnConflict: If every attempt had a conflict.
         OutcomeUnknown: If the response to the commit was lost.
         CallTimeout: If the server is unreachable. Nothing was written.
         UsageError: If an argument is invalid, or the transaction has too many keys.
@@ -1019,18 +1029,19 @@ def queue(
 ) -> Queue:
     """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
-    Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
-    consumer acknowledges it, either with `task_done` after `get`, or by leaving ``with queue.take() as job:``.
-    Threads and tasks can share one queue object.
+    Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
+    consumer acknowledges it, either by calling `task_done` after `get` or by leaving ``with queue.take() as
+    job:``. Threads and tasks can share one queue object.
 
     Args:
         name: The name of the queue.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-        max_attempts: Number of deliveries after which a job is dead. None means no limit.
+        max_attempts: The number of deliveries after which a job is marked as dead. None means no limit.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
-        ttl: How long after a consumer's death its jobs are redelivered. Processing a job may take longer than this.
+        ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
+            this.
         on_lost: Called with a job that this consumer has lost.
 
     Raises:
@@ -1068,7 +1079,7 @@ def topic(name: str, *, keep: int | None = 1000, keep_for: Duration | None = Non
 
     Args:
         name: The name of the topic.
-        keep: The minimum number of messages to retain; None for all.
+        keep: The minimum number of messages to retain; None to retain all of them.
         keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:
@@ -1093,14 +1104,14 @@ def progress(
 ) -> Progress:
     """Report or watch a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
-    raised. `status` and `changes` combine all parts of the job.
+    The block represents one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an
+    exception was raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        job: The name of the job. Use a new name each time the job runs, because ended parts are kept for an hour.
         total: The total amount of work in this part; None if unknown.
         part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
-        ttl: How long after a worker crashes its part becomes VANISHED.
+        ttl: How long it takes for a crashed worker's part to become VANISHED.
         timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
@@ -1129,15 +1140,15 @@ def barrier(
 ) -> Barrier:
     """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
-    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties get `BarrierBroken`.
-    Threads and tasks can share one barrier object; each call to `wait` counts as a party.
+    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
+    `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
 
     Args:
         name: The name of the barrier.
         parties: The number of parties, from 1 to 100. All clients must pass the same value.
         action: Called by the last party of each round, before any party is released.
         timeout: The default timeout of `wait`. None waits forever.
-        ttl: How long after the death of a waiting party the barrier breaks.
+        ttl: How long it takes for the barrier to break after a waiting party dies.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -1185,7 +1196,7 @@ def latch(name: str | bytes, count: int) -> Latch:
 def double_barrier(
     name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
 ) -> DoubleBarrier:
-    """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
+    """A barrier that N parties enter and leave together: ``with client.double_barrier("round", 3): ...``.
 
     Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
     block raises an exception. Each party needs its own object.
@@ -1193,7 +1204,7 @@ def double_barrier(
     Args:
         name: The name of the barrier.
         parties: The size of a group, from 1 to 100. All clients must pass the same value.
-        ttl: How long a dead party can delay the others.
+        ttl: How long a party that has died can delay the others.
         timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
 
     Raises:
@@ -1216,8 +1227,8 @@ def event(name: str | bytes) -> Event:
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
 
-    In asyncio, `set` and `clear` send their request in the background, in call order. Awaiting them is optional, but it
-    is the only way to catch errors.
+    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
+    it is the only way to catch errors.
 
     Args:
         name: The name of the event.

@@ -138,7 +138,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
     ) -> Locks:
-        """Several locks, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
+        """Several locks, acquired together: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
         See `coord.locks`.
         """
@@ -398,7 +398,7 @@ class Recipes:
         return Party(self, name, timeout=timeout)
 
     def monitor(self: RecipeClient, party: str) -> Monitor:
-        """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
+        """A stream of a party's membership events: ``for event in client.monitor("workers").changes(): ...``.
 
         See `coord.monitor`.
         """
@@ -462,7 +462,7 @@ class Recipes:
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
     ) -> Result:
-        """Run a function as one transaction, and return its result.
+        """Run a function as one transaction and return its result.
 
         See `coord.stm`.
         """
@@ -586,7 +586,7 @@ class Recipes:
     def double_barrier(
         self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
     ) -> DoubleBarrier:
-        """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
+        """A barrier that N parties enter and leave together: ``with client.double_barrier("round", 3): ...``.
 
         See `coord.double_barrier`.
         """

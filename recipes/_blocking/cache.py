@@ -23,8 +23,8 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
-    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
-    the existing keys, then every change.
+    lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
+    yields the existing keys, then every change.
 
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
@@ -32,7 +32,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
-        UsageError: If a single key is empty.
+        UsageError: If `key` is empty and ``prefix=False``.
 
     Example:
         >>> import coord
@@ -85,7 +85,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return len(self._mirror._values)
 
     def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
-        """Return a key, or None if it does not exist. With `at_least`, wait for that revision first.
+        """Return a key's `KeyValue`, or None if it does not exist. With `at_least`, first wait for that revision.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.
@@ -97,7 +97,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return self._mirror._values.get(to_bytes(key))
 
     def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
-        """Wait until the cache has reached `revision`, such as that of a write, and return a snapshot.
+        """Wait until the cache has reached `revision`, such as the revision of a write, and return a snapshot.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.

@@ -85,7 +85,7 @@ class Counter(Named):
         self._change(lambda _: value, timeout)
 
     def compare_and_set(self, expected: int, new: int, *, timeout: Timeout = DEFAULT) -> bool:
-        """Set the value to `new` if it equals `expected`, and return whether it did. See `add` for the errors."""
+        """Set the value to `new` if it equals `expected`, and return whether it was set. See `add` for the errors."""
         check_int(expected, "expected")
         check_int(new, "new")
         return (self._change(lambda value: new if value == expected else None, timeout)).changed

@@ -49,8 +49,8 @@ from coord.recipes.election import (
 class Leadership(LeadershipBase, Guard):
     """The guard of a leader: ``with election.lead() as leader: ...``.
 
-    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, a loss also cancels the
-    block. Work that depends on leadership should stop when `ended` is set.
+    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, losing leadership also
+    cancels the block. Work that depends on leadership should stop when `ended` is set.
     """
 
     def proclaim(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -70,23 +70,24 @@ class Leadership(LeadershipBase, Guard):
         run_blocking(LeadershipTransfer(self, to, timeout).complete())
 
     def resign(self) -> bool:
-        """Give up leadership. Return False if it had already ended."""
+        """Resign leadership. Return False if it had already ended."""
         return run_blocking(self._release())
 
 
 class Election(Contended[Leadership]):
     """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
-    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
-    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` apply to the most recent term won through this object.
+    Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
+    it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
+    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
-        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the length
+            of a term.
         timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
-        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
-            thread.
+        on_lost: Called with the guard if leadership is lost. It runs on the event loop in asyncio, or in a new thread
+            in blocking code.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -126,13 +127,13 @@ class Election(Contended[Leadership]):
 
     @contextmanager
     def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
-        """Campaign on entering a block and resign on leaving it. See `campaign`."""
+        """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         with self.campaign(value, timeout=timeout) as leader:
             yield leader
 
     @property
     def leading(self) -> Leadership | None:
-        """The guard of this object's current leadership, or None."""
+        """The leadership guard if this object is currently the leader, otherwise None."""
         latest = self._won_last
         return latest if latest is not None and latest.remaining() > 0 else None
 
@@ -148,7 +149,7 @@ class Election(Contended[Leadership]):
         self._leadership().proclaim(value, timeout=timeout)
 
     def resign(self) -> bool:
-        """Give up leadership, so that the next candidate takes over. Return False if this object was not the leader."""
+        """Resign, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and latest.resign()
 
@@ -213,9 +214,9 @@ class Election(Contended[Leadership]):
         return next(map(as_leader, self.candidates(timeout=timeout)), None)
 
     def observe(self) -> Iterator[Leader | None]:
-        """Yield the current leader and then every change, or None while there is no leader.
+        """Yield the current leader and then every change. None means that there is no leader.
 
-        Changes arrive once and in order, even across server restarts, unless the server has compacted them.
+        Each change is yielded once and in order, even across server restarts, unless the server has compacted it.
 
         Raises:
             RequestRefused: If the server denied access to the election.
@@ -235,9 +236,9 @@ class Election(Contended[Leadership]):
     ) -> Iterator[RoleTransition[Leadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
-        The first report is immediate. More follow when the role changes and after each interval. Stopping the iteration
-        resigns or leaves the queue. The campaign survives server failures; after `HistoryLost` this process remains a
-        follower for at least one TTL.
+        The first report is yielded immediately, and further reports when the role changes and after each interval.
+        Stopping the iteration resigns leadership or leaves the queue. The campaign survives server failures; after
+        `HistoryLost`, this process remains a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -275,14 +276,16 @@ class Election(Contended[Leadership]):
     def leader_only(self, function: Callable[..., R], *, value: CandidateValue = None) -> Callable[..., R]:
         """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 
-        The function receives the guard as its first argument (after ``self`` or ``cls``), and must return when
-        ``leader.ended`` is set. If leadership ends before it returns, the call campaigns and runs it again. Unless the
-        election has a timeout, the campaign survives server failures. ``function.start()`` runs it in the background.
+        The function receives the guard as its first argument (after ``self`` or ``cls``) and must return when
+        ``leader.ended`` is set. If leadership ends before the function returns, the call campaigns again and reruns it.
+        Unless the election has a timeout, the campaign survives server failures. ``function.start()`` runs the function
+        in the background.
 
         The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         check_callback(function)
         election_for = self._per_call(function)
@@ -326,7 +329,7 @@ class Election(Contended[Leadership]):
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
             leader = run_blocking(campaign)
-            lost = True  # if it was lost before the block
+            lost = True  # in case it is lost before the block is entered
             try:
                 with leader:
                     with lost_on_close(backend, leader):

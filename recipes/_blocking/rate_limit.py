@@ -59,11 +59,11 @@ class RateLimit(Named):
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in request order. By default there is no timeout, and 0 does not wait. Tokens are not
-        returned if the wait is interrupted.
+        Callers are served in request order. By default there is no timeout; a timeout of 0 does not wait. Tokens are
+        not refunded if the wait is interrupted.
 
         Raises:
-            WaitTimeout: Immediately, if the tokens would not be available in time. See its `retry_after`.
+            WaitTimeout: If the tokens would not be available in time. It is raised immediately; see its `retry_after`.
             CallTimeout: If the server is unreachable.
             UsageError: If `n` exceeds the burst.
         """
@@ -77,7 +77,7 @@ class RateLimit(Named):
         run_blocking(backend.sleep(until=reservation.ready))
 
     def try_acquire(self, n: int = 1) -> bool:
-        """Consume `n` tokens if they are available, and return whether they were.
+        """Consume `n` tokens if they are available now, and return whether they were consumed.
 
         Raises:
             CallTimeout: If the server is unreachable. The tokens may have been consumed.

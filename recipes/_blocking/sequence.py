@@ -74,7 +74,7 @@ class IdSequence(Named):
         check_int(n, "n", minimum=1, maximum=MAX_BLOCK)
         retrier, block = self._retrier(timeout), self._block()
         with block.mutex:
-            # Discard the unused IDs, or the next call would return them after larger ones.
+            # Discard the unused IDs; otherwise the next call would return them after larger ones.
             block.unused = range(0)
             return self._reserve(block, n, retrier)
 

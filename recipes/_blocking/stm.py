@@ -27,7 +27,7 @@ class Transaction:
         return f"<{type(self).__name__} reads={len(self._attempt.reads)} writes={len(self._attempt.writes)}>"
 
     def get(self, key: str | bytes) -> KeyValue | None:
-        """Return a key, or None if it does not exist. This transaction's own writes are visible, with revision 0.
+        """Return a key's `KeyValue`, or None if it does not exist. Writes of this transaction appear with revision 0.
 
         Raises:
             CallTimeout: If the server is unreachable.
@@ -61,20 +61,21 @@ def stm(
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> Result:
-    """Run a function as one transaction, and return its result.
+    """Run a function as one transaction and return its result.
 
-    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
-    key that it has read, so it must not have other side effects. If it raises, nothing is written.
+    The function reads and writes through the `Transaction` that it receives. If another client changes a key that the
+    function has read, the function is retried, so it must not have other side effects. If it raises, nothing is
+    written.
 
     Args:
-        fn: The function.
+        fn: The function to run.
         isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
-        timeout: The total time for all runs. The default is the client's timeout.
+        timeout: The total time for all attempts. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If every run had a conflict.
+        TxnConflict: If every attempt had a conflict.
         OutcomeUnknown: If the response to the commit was lost.
         CallTimeout: If the server is unreachable. Nothing was written.
         UsageError: If an argument is invalid, or the transaction has too many keys.

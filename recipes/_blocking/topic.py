@@ -37,7 +37,8 @@ class Subscription(Reader):
         Raises:
             WaitTimeout: If no message arrives in time.
             MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
-            HistoryLost: If the cluster was replaced or restored. The next call starts with its retained messages.
+            HistoryLost: If the cluster was replaced or restored. The next call starts with the messages that it has
+                retained.
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
         """
@@ -81,7 +82,7 @@ class Subscription(Reader):
         self.close()
 
     def close(self) -> None:
-        """Close the subscription and stop any iteration over it. Closing twice is harmless."""
+        """Close the subscription and stop any iteration over it. Calling this again has no effect."""
         self._closed = True
         self._stop_watching()
 
@@ -94,7 +95,7 @@ class Topic(Publisher):
 
     Args:
         name: The name of the topic.
-        keep: The minimum number of messages to retain; None for all.
+        keep: The minimum number of messages to retain; None to retain all of them.
         keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:

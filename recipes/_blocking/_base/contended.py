@@ -25,7 +25,7 @@ A = TypeVar("A", bound=Guard)
 
 
 class Contended(Generic[A]):
-    """The name and the options of a lock, an election or a job."""
+    """The name and options of a lock, an election or a job."""
 
     _what: ClassVar[str] = "a lock"
 
@@ -71,7 +71,7 @@ class Contended(Generic[A]):
 
 
 class Guarded(Contended[A], ABC):
-    """A context manager that is entered only with ownership. Several threads or tasks may share one object."""
+    """A context manager that acquires ownership on entry. Several threads or tasks may share one object."""
 
     _caller: Callable[[], object] = staticmethod(caller)
 
@@ -84,7 +84,7 @@ class Guarded(Contended[A], ABC):
         guard = self._acquire(self._timeout, owner)
         guard.__enter__()
         guard._kept_in = weakref.ref(self._held)
-        # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.
+        # Store the guard last, so that an earlier Ctrl-C leaves it to be garbage-collected and released.
         self._held[guard], self._entered[guard] = owner, runner
         return guard
 
@@ -113,7 +113,7 @@ class Guarded(Contended[A], ABC):
 
 
 def check_guarded(function: Callable[..., Any], guard: str | None) -> None:
-    """Raise `UsageError` if the function is of the wrong kind, or lacks the parameter that receives the guard."""
+    """Raise `UsageError` if the function's type does not match the client, or it lacks the guard parameter."""
     check_function(function)
     if guard is not None and guard not in parameters(function):
         raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")

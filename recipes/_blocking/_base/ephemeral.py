@@ -56,7 +56,7 @@ class Ephemeral(EphemeralBase[V]):
         run_blocking(self._delete())
 
     def __enter__(self) -> Self:
-        # Scoped, so that the key is also deleted if a signal handler raises just before the block starts.
+        # The key is scoped, so it is also deleted if a signal handler raises just before the block starts.
         return self._open(scoped=True)
 
     def __exit__(self, *_: object) -> None:

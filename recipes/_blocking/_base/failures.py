@@ -11,7 +11,7 @@ from coord.recipes._base.failures import ended_itself
 
 
 def try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
-    """Call a user's callback, if there is one, and return the exception that it raised. Shutdowns propagate."""
+    """Call a user callback, if any, and return the exception that it raised. Shutdown exceptions propagate."""
     try:
         if callback is not None:
             call(callback, *args, **kwargs)

@@ -10,7 +10,7 @@ from coord.recipes._base.fencing import FencedTxnBase
 
 
 class FencedTxn(FencedTxnBase):
-    """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
+    """A transaction that commits only while its guard is held. If ownership is lost, neither branch is executed."""
 
     def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Commit the transaction.

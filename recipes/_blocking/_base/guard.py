@@ -41,20 +41,20 @@ class GuardEvent:
 
 
 class Guard(BlockGuard):
-    """Proof of ownership. Leaving its block releases it, and raises `LockLost` if it was lost.
+    """Proof of ownership. Leaving the guard's block releases it and raises `LockLost` if ownership was lost.
 
-    In asyncio, a loss also cancels the block. In blocking code, a guard is thread-safe. If it is garbage-collected
-    while held, the lock is released in the background.
+    In asyncio, losing ownership also cancels the block. In blocking code, a guard is thread-safe. If a guard is
+    garbage-collected while held, the lock is released in the background.
     """
 
     @property
     def lost(self) -> GuardEvent:
-        """Set when ownership is lost or revoked. A normal release does not set it."""
+        """An event that is set when ownership is lost or revoked. A normal release does not set it."""
         return GuardEvent(self, self._is_lost)
 
     @property
     def ended(self) -> GuardEvent:
-        """Set when ownership ends for any reason, including a release. Worker loops should wait on this."""
+        """An event that is set when ownership ends, including on release. Worker loops should wait on it."""
         return GuardEvent(self, self._has_ended)
 
     def txn(self) -> FencedTxn:

@@ -22,15 +22,15 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
     _reopen = reopen_after_fork
     _has_consumer = False  # whether `_consume` is needed
     _consumer: Background | None = None
-    _consumer_caller: object = None  # its thread or task
+    _consumer_caller: object = None  # the consumer's thread or task
 
     def open(self) -> Self:
-        """Read the current state, and keep it up to date in the background until `close`.
+        """Read the current state and keep it up to date in the background until `close` is called.
 
         Raises:
             CallTimeout: If the server did not respond in time.
             RequestRefused: If the server denied access.
-            UsageError: If it is already open.
+            UsageError: If this object is already open.
         """
         run_blocking(self._open())
         if self._has_consumer:
@@ -65,8 +65,8 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
     def changes(self) -> Iterator[C]:
         """Yield the existing entries, then every change.
 
-        On an open view, the state is never older than the last change yielded, and iteration ends when the view is
-        closed. A slow consumer receives the net difference, so it misses entries that were added and removed in
+        If the view is open, its state is never older than the last change yielded, and iteration ends when it is
+        closed. A slow consumer receives only the net difference, so it misses entries that were added and removed in
         between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:

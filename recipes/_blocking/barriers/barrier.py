@@ -36,15 +36,15 @@ from coord.recipes.barriers.barrier import (
 class Barrier(Named):
     """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
-    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties get `BarrierBroken`.
-    Threads and tasks can share one barrier object; each call to `wait` counts as a party.
+    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
+    `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
 
     Args:
         name: The name of the barrier.
         parties: The number of parties, from 1 to 100. All clients must pass the same value.
         action: Called by the last party of each round, before any party is released.
         timeout: The default timeout of `wait`. None waits forever.
-        ttl: How long after the death of a waiting party the barrier breaks.
+        ttl: How long it takes for the barrier to break after a waiting party dies.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -95,7 +95,7 @@ class Barrier(Named):
         return state.round.broken or state.incomplete
 
     def wait(self, timeout: Duration | None = None) -> int:
-        """Wait for all parties, and return this party's index, from 0 to ``parties - 1`` in order of arrival.
+        """Wait for all parties and return this party's index, from 0 to ``parties - 1`` in order of arrival.
 
         Args:
             timeout: Overrides the barrier's timeout. With 0, the party arrives only if it is the last one.
@@ -105,8 +105,8 @@ class Barrier(Named):
             BarrierTimeout: If the other parties do not arrive in time. This breaks the barrier.
             OutcomeUnknown, LeaseLost: If contact with the server was lost. The other parties may have passed.
             CallTimeout: If the server is unreachable. This party was not counted.
-            UsageError: If the waiting parties use a different number of parties.
-            Exception: Whatever `action` raises. This breaks the barrier.
+            UsageError: If the parties already waiting passed a different value for `parties`.
+            Exception: Any exception that `action` raises. This breaks the barrier.
         """
         backend, call = self._client._backend, Waiter()
         limit = wait_limit(backend, self._timeout if timeout is None else timeout)
@@ -128,7 +128,7 @@ class Barrier(Named):
         pass
 
     def reset(self, error: BarrierBroken | None = None, *, timeout: Timeout = DEFAULT) -> None:
-        """Return the barrier to its empty state. Waiting parties get `BarrierBroken`.
+        """Return the barrier to its empty state. Waiting parties receive `BarrierBroken`.
 
         Args:
             error: The exception that `wait` raised. If given, the barrier is reset only if no other party has reset it
@@ -230,7 +230,7 @@ class Barrier(Named):
         return _state_after(run_blocking(retrier.txn(Txn(compares, (*writes, self._all_keys), (self._all_keys,)))))
 
     def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
-        """Wait until the party's key holds the outcome. Any other result means that a party may be gone."""
+        """Wait until the party's key holds the outcome. Any other result means that a party may be missing."""
         previous = [WatchTarget(p.item.key, puts=False) for p in state.waiting if p.position == own.position - 1]
         finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
 

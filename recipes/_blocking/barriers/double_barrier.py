@@ -14,7 +14,7 @@ from coord.recipes.barriers.double_barrier import DoubleBarrierBase
 
 
 class DoubleBarrier(DoubleBarrierBase):
-    """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
+    """A barrier that N parties enter and leave together: ``with client.double_barrier("round", 3): ...``.
 
     Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
     block raises an exception. Each party needs its own object.
@@ -22,7 +22,7 @@ class DoubleBarrier(DoubleBarrierBase):
     Args:
         name: The name of the barrier.
         parties: The size of a group, from 1 to 100. All clients must pass the same value.
-        ttl: How long a dead party can delay the others.
+        ttl: How long a party that has died can delay the others.
         timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
 
     Raises:
@@ -40,7 +40,7 @@ class DoubleBarrier(DoubleBarrierBase):
         """Wait until the group is complete.
 
         Raises:
-            WaitTimeout: If the group is not complete in time. This party no longer counts.
+            WaitTimeout: If the group is not complete in time. This party is no longer counted.
             UsageError: If this object has already been entered, or waiting parties use a different group size.
             LeaseLost: If the lease is lost during the wait.
             CallTimeout: If the server is unreachable.
@@ -58,9 +58,9 @@ class DoubleBarrier(DoubleBarrierBase):
         """Leave, and wait until the rest of the group has left or died.
 
         Raises:
-            WaitTimeout: If the others do not leave in time. This party has left.
+            WaitTimeout: If the other parties do not leave in time. This party has left regardless.
             NotOwner: If this object has not been entered.
-            LeaseLost: If the lease was lost, so the others may have left without waiting for this party.
+            LeaseLost: If the lease was lost. The other parties may have left without waiting for this one.
             CallTimeout: If the server is unreachable.
         """
         limit = self._timeout if timeout is None else timeout_seconds(at_least_zero(timeout), None)

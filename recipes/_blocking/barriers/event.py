@@ -21,8 +21,8 @@ class Event(Named):
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
 
-    In asyncio, `set` and `clear` send their request in the background, in call order. Awaiting them is optional, but it
-    is the only way to catch errors.
+    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
+    it is the only way to catch errors.
 
     Args:
         name: The name of the event.
@@ -71,7 +71,7 @@ class Event(Named):
         return self.wait(0)
 
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until the flag is set, however briefly. Return False if `timeout` expires first.
+        """Wait until the flag is set, even if only briefly. Return False if `timeout` expires first.
 
         Raises:
             CallTimeout: If the server is unreachable.

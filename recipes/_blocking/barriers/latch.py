@@ -47,7 +47,7 @@ class Latch(Named):
         """Decrease the count by `n`, stopping at 0, and return the new count. Each call is counted exactly once.
 
         Raises:
-            UsageError: If `n` is less than 1, or the latch has a different initial count.
+            UsageError: If `n` is less than 1, or the latch was created with a different initial count.
             CallTimeout: If the server is unreachable. The call was not counted.
             OutcomeUnknown: If the call may have been counted.
         """
@@ -58,7 +58,7 @@ class Latch(Named):
 
         Raises:
             WaitTimeout: If the count is still positive after `timeout`.
-            UsageError: If the latch has a different initial count.
+            UsageError: If the latch was created with a different initial count.
             CallTimeout: If the server is unreachable.
         """
         run_blocking(wait_on(self, timeout, self._stored.wait_for_zero))
@@ -67,7 +67,7 @@ class Latch(Named):
         """Return the current count.
 
         Raises:
-            UsageError: If the latch has a different initial count.
+            UsageError: If the latch was created with a different initial count.
             CallTimeout, Unavailable: If the server is unreachable.
         """
         return run_blocking(self._stored.get(self._deadline(timeout)))

@@ -67,9 +67,9 @@ if TYPE_CHECKING:
 class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     """A live, typed configuration: ``with client.config("/app/", Settings) as config: config.current``.
 
-    Each field is a key below the prefix. All fields are read at one revision and validated by the model, and `current`
-    is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then every
-    change. Methods that write, and `stored`, `history` and `diff`, also work without opening the configuration.
+    Each field is stored as a key under the prefix. All fields are read at one revision and validated by the model, and
+    `current` is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then
+    every change. `stored`, `history`, `diff` and the write methods also work without opening the configuration.
 
     A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
     that order.
@@ -80,14 +80,14 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         defaults: Default values, as a mapping or an instance of the model.
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
-            field ``db/host``. They are read once.
+            field ``db/host``. The variables are read once.
         cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
         keep: The number of changes to keep in the history.
         author: The author recorded in the history. Defaults to the process ID and hostname.
         id: Identifies this process in percentage rollouts. Defaults to the hostname.
         labels: Labels of this process, which rollouts can target.
-        on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
-            If it raises, it is retried until it succeeds.
+        on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
+            A call that raises is retried until it succeeds.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -154,7 +154,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @property
     def error(self) -> CoordError | None:
-        """The reason that `current` differs from the stored state, or None if they match.
+        """The reason why `current` differs from the stored state, or None if they match.
 
         Either the stored state is invalid, or the configuration can no longer be watched.
         """
@@ -168,14 +168,14 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def stale(self) -> bool:
         """Whether `current` may be out of date.
 
-        That is the case if the server is unreachable, `age` exceeds 20 seconds, or the value came from the cache file.
+        True if the server is unreachable, `age` exceeds 20 seconds, or the value was loaded from the cache file.
         """
         following = self._following
         return self._state().stale or following is None or following.failure is not None or super().stale
 
     @property
     def staged(self) -> Rollout | None:
-        """The rollout in progress, whether it includes this process or not; None if there is none."""
+        """The rollout in progress, whether or not it includes this process; None if there is none."""
         return self._state().rollout
 
     @property
@@ -216,7 +216,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _follow(self) -> ConfigMirror[T]:
         follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
-        if self._following is not None:  # of the parent process
+        if self._following is not None:  # inherited from the parent process
             follower.snapshot = self._following.follower.snapshot
         return follower
 
@@ -226,7 +226,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     ) -> None:
         """Read the initial state, falling back to an earlier one if it is unavailable or invalid.
 
-        A forked child falls back to its parent's state, any other process to the cache file.
+        A forked child falls back to its parent's state; any other process falls back to the cache file.
         """
         run_blocking(super()._begin(follower, deadline))
         if (error := follower.snapshot.error) is not None and not self._restore(follower):
@@ -264,18 +264,17 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     ) -> ConfigChange[T]:
         """Change several fields in one transaction. When this returns, `current` has the new values.
 
-        Pass fields as keyword arguments, or as a mapping whose keys may be paths ("db/host"). A field called `timeout`
-        must be passed in a mapping. `coord.DEFAULT` removes a field from the store, so that it falls back to the next
-        source. If another client has changed the configuration and this object has not seen the change yet, nothing is
-        written.
+        Pass fields as keyword arguments, or as a mapping whose keys may be paths ("db/host"). A field named `timeout`
+        must be passed in a mapping. The value `coord.DEFAULT` removes a field from the store, so that it falls back to
+        the next source. If another client has made a change that this object has not seen yet, nothing is written.
 
-        If the new value depends on the old one, pass a function. It receives the current value and returns either a
-        mapping of changes or a modified copy of its argument. It is called again after a concurrent write.
+        If the new value depends on the old one, pass a function that receives the current value and returns either a
+        mapping of changes or a modified copy of that value. The function is called again after a concurrent write.
 
         Raises:
             ConfigInvalid: If the result does not match the model. Nothing was written.
             ConfigConflict: If another client changed the configuration. Nothing was written.
-            UsageError: If there is no such field, or its value would not be read back unchanged.
+            UsageError: If a field does not exist, or its value would not survive a round trip through the store.
             CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
@@ -300,7 +299,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         Args:
             texts: The new raw value of each field, by path. None deletes the field.
             if_revision: Write only if the configuration has not changed since this revision, as returned by `stored`.
-                A field that was deleted without coord does not count as a change.
+                Deleting a field outside coord does not count as a change.
             timeout: How long to wait for the server. Defaults to the client's timeout.
 
         Raises:
@@ -350,12 +349,12 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Other processes keep the old values until `promote` applies the staged values everywhere or `abort` discards
         them. Without `changes`, this updates the percentage or labels of the current rollout; raising the percentage
-        never excludes a process. With `raw`, `changes` holds raw values, as in `update_stored`.
+        never removes a process from it. With `raw`, `changes` contains raw values, as in `update_stored`.
 
         Raises:
             ConfigInvalid: If the result does not match the model. Nothing was written.
             ConfigConflict: If another rollout is in progress, or there is none to change. Nothing was written.
-            UsageError: If there is no such field, its value cannot be stored, or no processes are selected.
+            UsageError: If a field does not exist, its value cannot be stored, or no processes are selected.
             CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
@@ -363,7 +362,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return self._apply(self._rollout_transform(changes, percent, labels, raw), timeout)
 
     def promote(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Apply the staged values to all processes atomically, and end the rollout.
+        """Atomically apply the staged values to all processes and end the rollout.
 
         Raises:
             ConfigConflict: If no rollout is in progress.
@@ -378,11 +377,11 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If no rollout is in progress.
             ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
-        # Not validated: what was stored before the rollout is restored even if it is invalid.
+        # Skip validation: the state from before the rollout is restored even if it is invalid.
         return self._apply(lambda found: abort_rollout(found.texts), timeout)
 
     def history(self, *, timeout: Timeout = DEFAULT) -> tuple[HistoryEntry, ...]:
-        """Return past states with their authors, oldest first, including edits made without coord.
+        """Return past states with their authors, oldest first, including edits made outside coord.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.

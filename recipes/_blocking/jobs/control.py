@@ -72,7 +72,7 @@ class PeriodicJob(Named):
         self._write(Put(self._keys.paused), timeout)
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Resume the schedule. As after an outage, the latest missed run is executed if it is within `grace`.
+        """Resume the schedule. As after an outage, the latest missed run is executed if it is still within `grace`.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.

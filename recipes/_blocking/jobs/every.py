@@ -45,8 +45,8 @@ from coord.recipes.jobs.runs import JobRun, parse_run
 class Every(Named):
     """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
-    Each run starts at most once in the cluster. It also works as a decorator.
+    Every process starts the job. One of them is elected leader and runs it, and another takes over if the leader exits
+    or dies. Each run starts at most once in the cluster. This object can also be used as a decorator.
 
     Args:
         every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
@@ -56,13 +56,14 @@ class Every(Named):
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.
         offset: Delays every run by this duration: ``every("1d", offset="3h")``.
-        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        grace: How late a run may start. The minimum is one second. By default, a run may start until the next one is
+            due.
         keep: The number of runs to keep, from 1 to 1000.
         guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
-        UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
-            of range.
+        UsageError: If the name is empty, `keep` is out of range, or a duration, the cron expression or the time zone is
+            invalid.
 
     Example:
         >>> import coord
@@ -104,11 +105,12 @@ class Every(Named):
     def start(self, function: Callable[..., object]) -> Background:
         """Run the job in the background and return a handle that can stop it.
 
-        Exceptions are recorded and logged, and do not stop the schedule. A function that receives the guard should
-        return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
+        Exceptions are recorded and logged but do not stop the schedule. A function that receives the guard should
+        return when ``ended`` is set. Closing the client stops the job and waits for any run in progress.
 
         Raises:
-            UsageError: If the function has an incompatible signature or is of the wrong kind.
+            UsageError: If the function has an incompatible signature, or its type (plain or coroutine) does not match
+                the client.
             ClosedError: If the client was closed.
         """
         check_guarded(function, self._guard)
@@ -120,7 +122,8 @@ class Every(Named):
         """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
-            UsageError: If the function has an incompatible signature or is of the wrong kind.
+            UsageError: If the function has an incompatible signature, or its type (plain or coroutine) does not match
+                the client.
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
@@ -129,7 +132,7 @@ class Every(Named):
         run_blocking(self._program(self._client._backend, function))
 
     def __call__(self, function: Callable[P, R]) -> ScheduledFunction[P, R]:
-        """Decorate a function, adding the methods `start`, `run` and `history`. It can still be called directly.
+        """Add the methods `start`, `run` and `history` to a function. The function can still be called directly.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
 
@@ -149,7 +152,7 @@ class Every(Named):
         return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
+        """Delete all stored runs. Use this if clock skew has caused a run to be recorded far in the future.
 
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -185,7 +188,7 @@ class Every(Named):
 
 
 class ScheduledFunction(Generic[P, R]):
-    """A function with a schedule. Calling it directly runs it immediately in this process."""
+    """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:
         check_guarded(function, schedule._guard)

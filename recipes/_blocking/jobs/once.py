@@ -36,16 +36,18 @@ class OnceGuard(OnceGuardBase, Guard):
 class Once(Guarded[OnceGuard]):
     """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
-    One process at a time runs the job. If it raises an exception or its process dies, the next caller starts over.
-    After it has succeeded, the decorator and `run` return the recorded result, and a block raises `AlreadyDone`.
+    One process at a time runs the job. If the job raises an exception or its process dies, the next caller starts over.
+    Once the job has succeeded, the decorator and `run` return the recorded result, and entering the context manager
+    raises `AlreadyDone`.
 
     Args:
         name: The name of the job.
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; a block then raises `AlreadyRunning`. Verifying
-            that the process is alive takes up to about half its `ttl`. If it has died, this call runs the job.
+        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
+            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
+            the job.
         on_lost: As for `lock`.
 
     Raises:
@@ -82,7 +84,7 @@ class Once(Guarded[OnceGuard]):
         """Start a run and return its guard, to be used as a context manager.
 
         Raises:
-            AlreadyDone: If the job has succeeded before. The exception has its `result`.
+            AlreadyDone: If the job has already succeeded. The exception's `result` holds the job's result.
             AlreadyRunning: If `wait` is False and another process is running the job.
             OnceFailed: If all attempts have failed.
             LockTimeout: If another process was still running the job when the timeout expired.
@@ -91,16 +93,17 @@ class Once(Guarded[OnceGuard]):
         return self._acquire(self._timeout)
 
     def run(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Run the function unless the job is done, and return its result, whichever process produced it.
+        """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
-        The result passes through JSON, so a tuple becomes a list. It is None if the call was skipped because `wait` is
-        False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
+        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped because `wait`
+        is False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
 
         Raises:
             OnceFailed, LockTimeout, RequestError: As for `begin`.
             LockLost: If ownership was lost during the run. The job is not recorded as done.
-            OutcomeUnknown: If the function returned, but that may not have been recorded.
-            UsageError: If the function is of the wrong kind, or its result cannot be recorded.
+            OutcomeUnknown: If the function returned, but its completion may not have been recorded.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or its result cannot be
+                recorded.
         """
         check_callback(function)
         try:
@@ -117,7 +120,8 @@ class Once(Guarded[OnceGuard]):
         """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         check_function(function)
         self._per_call(function)
@@ -137,10 +141,10 @@ class Once(Guarded[OnceGuard]):
         return run_blocking(self._job().status(client_deadline(self._client, timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Delete the record of the job, so that it runs again. This waits for a run in progress.
+        """Delete the record of the job so that it can run again. This waits for any run in progress.
 
         Raises:
-            LockTimeout: If the job was still running when the timeout expired, which defaults to the client's.
+            LockTimeout: If the job was still running when the timeout expired. The default is the client's timeout.
             RequestError: If a request fails.
         """
         limit = self._client.timeout if timeout is DEFAULT else timeout

@@ -37,15 +37,15 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
     """Divides shards among the members of a group: ``with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
-    never has two owners at a time.
+    shards are rebalanced with as few moves as possible, so that the members' shard counts differ by at most one. A
+    shard never has two owners at a time.
 
     Args:
         name: The name of the group.
         shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
             time; members with the new number own nothing until they are the majority.
         on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
-            loop in asyncio and otherwise in a separate thread.
+            loop in asyncio, or in a separate thread in blocking code.
         grace: The time limit for `on_release`, after which the shards are released regardless.
         ttl: How long it takes to reassign the shards of a crashed member.
         timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
@@ -76,14 +76,14 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
     ) -> None:
         self.name: Final = name
         self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
-        GroupKeys(name, shards)  # checks the name
+        GroupKeys(name, shards)  # validates the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
         super().__init__(client, timeout, f"the shards of {name!r}")
 
     @property
     def owned(self) -> Mapping[int, Shard]:
-        """The shards that this member currently owns and is not releasing, by number. Each is a guard.
+        """The guards of the shards that this member currently owns and is not releasing, by shard number.
 
         Raises:
             UsageError: If the partitioner has not been opened.

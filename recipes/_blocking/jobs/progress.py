@@ -104,7 +104,7 @@ class Reporter(EphemeralBase[ProgressPart]):
             run_blocking(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
-            assert self._declared is not None  # a part always has one
+            assert self._declared is not None  # always set for a part
             # If the outcome could not be written, the client writes it to the running part's key before deleting that
             # key, so that watchers still see it.
             run_blocking(self._declared.withdraw(last_value))
@@ -113,14 +113,14 @@ class Reporter(EphemeralBase[ProgressPart]):
 class Progress:
     """Report or watch a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
-    raised. `status` and `changes` combine all parts of the job.
+    The block represents one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an
+    exception was raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        job: The name of the job. Use a new name each time the job runs, because ended parts are kept for an hour.
         total: The total amount of work in this part; None if unknown.
         part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
-        ttl: How long after a worker crashes its part becomes VANISHED.
+        ttl: How long it takes for a crashed worker's part to become VANISHED.
         timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
@@ -159,7 +159,7 @@ class Progress:
         return f"<{type(self).__name__} {self._keys.job!r}>"
 
     def begin(self) -> Reporter:
-        """Start a part without a block. End it with `Reporter.finish` or `Reporter.fail`.
+        """Start a part without a context manager. End it with `Reporter.finish` or `Reporter.fail`.
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
@@ -211,7 +211,7 @@ class Progress:
                 running.
 
         Raises:
-            UsageError: If the number is invalid.
+            UsageError: If `parts` is invalid.
             RequestRefused, ClosedError.
         """
         return self._statuses(check_int(parts, "parts", minimum=1))

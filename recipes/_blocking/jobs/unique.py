@@ -29,16 +29,19 @@ class Unique(Guarded[UniqueGuard]):
     """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
-    arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
+    arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. None only prevents overlap.
-        on_conflict: What to do if the work is running or has already run in this period. "wait" waits. "raise"
-            immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None, but first verifies that the other
-            process is alive, which takes up to about half its `ttl`. If it has died, this call runs the work.
+        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+            from overlapping.
+        on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
+            "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
+            other process is alive, which takes up to about half its `ttl`. If that process has died, this call runs the
+            work.
         ttl: As for `lock`.
-        timeout: How long "wait" waits before raising `LockTimeout`. The default is to wait forever.
+        timeout: How long to wait with ``on_conflict="wait"`` before raising `LockTimeout`. The default is to wait
+            forever.
         on_lost: As for `lock`.
 
     Raises:
@@ -80,8 +83,8 @@ class Unique(Guarded[UniqueGuard]):
         Raises:
             AlreadyRunning, AlreadyDone: If there is a conflict and `on_conflict` is "raise".
             LockTimeout: If `on_conflict` is "wait" and the timeout expired.
-            LockLost: If ownership was lost during the run, so that another run may have overlapped with it.
-            UsageError: If the function is of the wrong kind.
+            LockLost: If ownership was lost during the run. Another run may have overlapped with it.
+            UsageError: If the function's type (plain or coroutine) does not match the client.
             RequestError: If a request fails.
         """
         check_callback(function)
@@ -98,7 +101,8 @@ class Unique(Guarded[UniqueGuard]):
         """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         check_function(function)
         self._per_call(function)

@@ -44,7 +44,8 @@ class Acquirable(Guarded[A]):
     def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]:
         """Acquire the lock, like `threading.Lock.acquire`.
 
-        This object keeps the guard. If both are garbage-collected, the lock is released with a `RuntimeWarning`.
+        This object keeps a reference to the guard. If both are garbage-collected, the lock is released with a
+        `RuntimeWarning`.
 
         Args:
             blocking: False to return immediately if the lock is held.
@@ -52,10 +53,11 @@ class Acquirable(Guarded[A]):
                 `threading`, -1 waits forever for a lock, and a negative timeout does not wait for a semaphore.
 
         Returns:
-            The guard, which is truthy, or False if `blocking` or `timeout` ended the wait.
+            The guard, which is truthy, or False if the lock was not acquired because of `blocking` or `timeout`.
 
         Raises:
-            LockTimeout: If the constructor's timeout expired. Callers of a plain ``acquire()`` do not check its result.
+            LockTimeout: If the constructor's timeout expired. This raises instead of returning False because callers of
+                a plain ``acquire()`` do not check its result.
             CallTimeout: If the server was unreachable.
             UsageError: If a non-blocking call has a timeout.
         """
@@ -74,14 +76,14 @@ class Acquirable(Guarded[A]):
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
-        self._held[guard] = caller  # last, so that after an earlier Ctrl-C garbage collection releases the guard
+        self._held[guard] = caller  # last, so garbage collection releases the guard after an earlier Ctrl-C
         return guard
 
     def release(self) -> bool:
-        """Release what the calling thread or task acquired most recently through this object.
+        """Undo the calling thread's or task's most recent acquisition through this object.
 
-        Other threads or tasks may call this only after the holder has exited; the guard can be released from anywhere.
-        In asyncio, awaiting the result is optional.
+        Other threads or tasks may call this only after the holder has exited. To release from any thread or task, use
+        the guard. In asyncio, awaiting the result is optional.
 
         Returns:
             False if the lock had been lost, otherwise True.
@@ -96,7 +98,7 @@ class Acquirable(Guarded[A]):
         return start_release(guard._release(), vars(self).setdefault("_releasing", set()))
 
     def locked(self, *, timeout: Timeout = DEFAULT) -> bool:
-        """Ask the server whether any client holds the lock. For a semaphore, whether all permits are taken.
+        """Check on the server whether any client holds the lock or, for a semaphore, whether all permits are taken.
 
         Raises:
             RequestError: If the request fails.
@@ -125,7 +127,8 @@ class Acquirable(Guarded[A]):
         """Decorate a function so that each call holds the lock. The name may refer to arguments: ``"user/{id}"``.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the name refers to.
         """
         return self._decorate(function, None)
 

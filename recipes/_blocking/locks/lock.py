@@ -10,15 +10,16 @@ from coord.recipes._blocking.locks.acquirable import Acquirable
 class Lock(Acquirable[Guard]):
     """A fair lock across processes: ``with client.lock("stock") as held: ...``.
 
-    It has the interface of `threading.Lock` and also works as a decorator. Waiters acquire it in order of arrival. It
-    is not reentrant; see `rlock`. It interoperates with Go's ``concurrency.Mutex`` and ``etcdctl lock``.
+    The lock has the interface of `threading.Lock` and also works as a decorator. Waiters acquire it in order of
+    arrival. It is not reentrant; see `rlock`. It interoperates with Go's ``concurrency.Mutex`` and ``etcdctl lock``.
 
     Args:
         name: The name of the lock.
         ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
             the lock can be held.
         timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
-        on_lost: Called with the guard if the lock is lost, on the event loop in asyncio and otherwise in a new thread.
+        on_lost: Called with the guard if the lock is lost. It runs on the event loop in asyncio, or in a new thread in
+            blocking code.
 
     Raises:
         UsageError: If an argument is invalid.

@@ -25,14 +25,14 @@ class MultiGuard(MultiGuardBase, Guard):
 
 
 class Locks(Acquirable[MultiGuard]):
-    """Several locks, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, acquired together: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
         names: The names of up to 100 locks.
         ttl: As for `lock`.
-        timeout: As for `lock`. It covers all names together.
+        timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
 
     Raises:

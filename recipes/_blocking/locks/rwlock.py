@@ -43,8 +43,8 @@ class WriteLock(_Side):
 class RWLock:
     """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` have the interface of `lock`. They are not reentrant, so a reader that requests the write
-    lock deadlocks.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests
+    the write lock deadlocks.
 
     Args:
         name: The name of the lock.

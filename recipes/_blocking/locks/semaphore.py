@@ -28,7 +28,7 @@ class Permit(Guard):
 class Semaphore(Acquirable[Permit]):
     """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
-    It has the interface of `lock`, so only the holder of a permit can release it.
+    The semaphore has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
         name: The name of the semaphore.
@@ -38,7 +38,7 @@ class Semaphore(Acquirable[Permit]):
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If the name is empty, or `value` or a duration is invalid.
 
     Example:
         >>> import coord
@@ -70,12 +70,12 @@ class Semaphore(Acquirable[Permit]):
         return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
 
     def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the number of permits for all clients. Current holders keep theirs.
+        """Change the number of permits for all clients. Current holders keep their permits.
 
         Objects that were created with the old number raise `UsageError` from then on.
 
         Raises:
-            UsageError: If the number is invalid.
+            UsageError: If the number of permits is invalid.
             CallTimeout: If the timeout expired. The change may have been applied.
             RequestRefused, HistoryLost, ClosedError.
         """

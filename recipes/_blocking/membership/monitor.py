@@ -12,10 +12,10 @@ from coord.recipes.membership.monitor import MonitorEvent, MonitorMirror
 
 
 class Monitor(Named):
-    """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
+    """A stream of a party's membership events: ``for event in client.monitor("workers").changes(): ...``.
 
     `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
-    slow consumer does not delay others, and misses only events that have been compacted.
+    slow consumer does not delay others and misses only events that have been compacted.
 
     Args:
         party: The name of the party.

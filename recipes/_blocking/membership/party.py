@@ -23,7 +23,8 @@ from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror
 class Membership(Ephemeral[PartyMember]):
     """This process's membership in a party, as returned by `Party.join`.
 
-    It lasts for the duration of an ``with`` block, or from `open` until it or the client is closed.
+    The membership lasts for the duration of an ``with`` block, or from `open` until this object or the client is
+    closed.
     """
 
     @property
@@ -39,7 +40,7 @@ class Membership(Ephemeral[PartyMember]):
 
         Raises:
             UsageError: If the metadata is not a mapping of strings to strings.
-            CallTimeout: If it was not stored in time. The client keeps trying.
+            CallTimeout: If the metadata was not stored in time. The client keeps trying in the background.
             RequestRefused, ClosedError: If the request fails permanently.
         """
         return run_blocking(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
@@ -48,8 +49,8 @@ class Membership(Ephemeral[PartyMember]):
 class Party(LiveView[PartyMirror, PartyChange]):
     """A group of cooperating processes: ``with client.party("workers").join({"role": "x"}) as me: ...``.
 
-    `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
-    manager, `members` lists the current members, and `changes` yields them and every later change.
+    `join` makes this process a member, and `wait` waits for a given number of members. While the party is open as a
+    context manager, `members` lists the current members, and `changes` yields them followed by every change.
 
     Args:
         name: The name of the party.
@@ -67,7 +68,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
     """
 
     def __init__(self, client: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> None:
-        party_prefix(name)  # checks the name
+        party_prefix(name)  # validates the name
         self.name: Final = name
         super().__init__(client, timeout, f"the members of {name!r}")
 
@@ -116,11 +117,11 @@ class Party(LiveView[PartyMirror, PartyChange]):
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.
 
         Args:
-            count: Number of members. 0 returns the current members immediately.
+            count: The number of members to wait for. With 0, the current members are returned immediately.
             timeout: How long to wait. The default is to wait forever; 0 does not wait.
 
         Raises:
-            WaitTimeout: If there were fewer members when the timeout expired.
+            WaitTimeout: If the party had fewer than `count` members when the timeout expired.
             CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
             RequestRefused, ClosedError: If a request fails permanently.

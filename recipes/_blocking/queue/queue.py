@@ -39,18 +39,19 @@ from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, en
 class Queue(Named, Delivery[Job]):
     """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
-    Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
-    consumer acknowledges it, either with `task_done` after `get`, or by leaving ``with queue.take() as job:``.
-    Threads and tasks can share one queue object.
+    Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
+    consumer acknowledges it, either by calling `task_done` after `get` or by leaving ``with queue.take() as
+    job:``. Threads and tasks can share one queue object.
 
     Args:
         name: The name of the queue.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-        max_attempts: Number of deliveries after which a job is dead. None means no limit.
+        max_attempts: The number of deliveries after which a job is marked as dead. None means no limit.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
-        ttl: How long after a consumer's death its jobs are redelivered. Processing a job may take longer than this.
+        ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
+            this.
         on_lost: Called with a job that this consumer has lost.
 
     Raises:
@@ -124,7 +125,8 @@ class Queue(Named, Delivery[Job]):
             timeout: How long to wait. The default is no limit for a bounded queue, and the client's timeout otherwise.
             priority: From 0 (delivered first) to 255 (delivered last).
             delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
-            dedup_key: If a job was put with the same key within `dedup_window`, return its ID and enqueue nothing.
+            dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
+                a new one.
             task: A name for the job that a `QueueGate` can wait for.
 
         Raises:
@@ -170,7 +172,8 @@ class Queue(Named, Delivery[Job]):
         """Acknowledge the job that the current thread or task has received from `get`.
 
         Several outstanding jobs are acknowledged together, once this method has been called for each of them. If `get`
-        is called before that, the calls apply to the newest jobs, and the older ones are requeued as failed.
+        is called again before then, the calls made so far apply to the newest jobs, and the older jobs are requeued as
+        failed.
 
         In asyncio the request is sent in the background, and awaiting the result is optional.
 
@@ -275,7 +278,7 @@ class Queue(Named, Delivery[Job]):
         return run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
 
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
-        """Return the jobs that have used all their attempts, in queue order.
+        """Return the jobs that have exhausted their attempts, in queue order.
 
         Raises:
             CallTimeout: If the server is unreachable.
@@ -283,7 +286,7 @@ class Queue(Named, Delivery[Job]):
         return run_blocking(list_dead(self._keys, self._retrier(timeout)))
 
     def revive(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
-        """Requeue a dead job and reset its attempts. Return False if there is no such dead job.
+        """Requeue a dead job and reset its attempt count. Return False if there is no such dead job.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
@@ -315,14 +318,14 @@ class Queue(Named, Delivery[Job]):
         if not self.maxsize:
             deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
             return run_blocking(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
-        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative one
+        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
         put = self._producer().put(job, AcquireOptions(self._ttl, *limit))
         return run_blocking(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
     def _take(self, timeout: Duration | None) -> Job:
         self._background_puts.flush()
         make_job = partial(Job, visibility_timeout=self._visibility, on_lost=self._on_lost)
-        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative one
+        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
         take = self._consumer().take(AcquireOptions(self._ttl, *limit), make_job)
         job = run_blocking(limit.run(self._client._backend, take, self._error(QueueEmpty, "has no job available")))
         job.extend()
@@ -330,7 +333,7 @@ class Queue(Named, Delivery[Job]):
 
     def _get(self, unfinished: Received[Job], timeout: Duration | None) -> Any:
         if unfinished.done:
-            with suppress(CoordError):  # these jobs are redelivered, which is no reason to fail this call
+            with suppress(CoordError):  # these jobs are redelivered, so this call need not fail
                 self._settle(unfinished.drain())
         job = self._take(timeout)
         item = job.item

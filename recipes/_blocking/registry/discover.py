@@ -40,10 +40,11 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
             "zone_first".
         zone: The caller's zone, for ``balance="zone_first"``.
-        panic_threshold: If instances vanish within seconds and less than this fraction remains, `pick` keeps using the
-            vanished ones for a minute. 0 disables panic mode.
-        tags: Include only instances whose metadata contains all of these.
-        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read those formats.
+        panic_threshold: If instances vanish within seconds of each other and less than this fraction remains, `pick`
+            keeps using the vanished instances for a minute. 0 disables panic mode.
+        tags: Include only instances whose metadata contains all of these entries.
+        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
+            and CoreDNS.
         cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
             view is opened.
         timeout: The timeout of the initial read.
@@ -78,8 +79,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         self._layout: Layout = layout
         self._panic_threshold = panic_threshold
         self._tags = check_text_mapping(tags, "tags")
-        PanicMode(self._panic_threshold)  # only to validate it
-        # A private generator, because applications may seed the global one. Nothing here needs secure randomness.
+        PanicMode(self._panic_threshold)  # called only for validation
+        # Use a private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
         self._has_consumer = cache is not None
         super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
@@ -101,7 +102,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     @property
     def in_panic_mode(self) -> bool:
-        """Whether `pick` is still using instances that vanished at about the same time.
+        """Whether panic mode is active: `pick` is still using instances that vanished at about the same time.
 
         Raises:
             ClosedError, RequestRefused: As for `instances`.
@@ -111,8 +112,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
     def failed(self, instance: Instance) -> None:
         """Report a failed request, so that this view temporarily stops picking the instance.
 
-        The first ejection lasts 5 seconds. It doubles with each repeated failure, up to 5 minutes. At most half of the
-        instances are ejected at any time.
+        The first ejection lasts 5 seconds, and the duration doubles with each repeated failure, up to 5 minutes. At
+        most half of the instances are ejected at any time.
         """
         self._picker.failed(instance, self._client._backend.now())
 
@@ -124,7 +125,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             timeout: How long to wait if no instance is available. None waits forever.
 
         Raises:
-            NoInstances: If no instance is available before the timeout.
+            NoInstances: If no instance becomes available before the timeout expires.
             UsageError: If `balance` is "sticky" and no key is given.
             RequestRefused, ClosedError: As for `instances`.
         """
@@ -132,7 +133,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     @contextmanager
     def picked(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> Iterator[Instance]:
-        """Like `pick`, but counts the request as active during the block, for ``balance="least_loaded"``.
+        """Like `pick`, but count the request as active during the block, for ``balance="least_loaded"``.
 
         Raises:
             NoInstances, UsageError, RequestRefused, ClosedError: As for `pick`.

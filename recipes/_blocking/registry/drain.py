@@ -56,7 +56,7 @@ class Drains(Named):
         duration: Duration | None = None,
         timeout: Timeout = DEFAULT,
     ) -> Drain:
-        """Drain an instance, replacing an earlier drain of the same name.
+        """Drain an instance, replacing any earlier drain that was added under the same ID or address.
 
         Args:
             instance: The instance, its ID or its address. None drains the whole service.
@@ -83,7 +83,8 @@ class Drains(Named):
     def remove(self, instance: Instance | str | None = None, *, timeout: Timeout = DEFAULT) -> bool:
         """Remove the drains of an instance, or the drain of the whole service. Return False if there were none.
 
-        The two are independent: an instance receives requests again when neither it nor its service is drained.
+        Instance and service drains are independent: an instance receives requests again only when neither it nor its
+        service is drained.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.

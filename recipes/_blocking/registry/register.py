@@ -35,8 +35,8 @@ from coord.recipes.registry.register import Address, P, R, RegisterOptions, logg
 class Registration(Ephemeral[Instance]):
     """Register an instance of a service: ``with client.register("orders", "10.0.0.7:8080"): ...``.
 
-    The instance is registered for the duration of the block. Without a block, call `open`; it then stays registered
-    until `close` is called or the client is closed. Creating the object does not contact the server.
+    The instance is registered for the duration of the block. Alternatively, call `open`; the instance then stays
+    registered until `close` is called or the client is closed. Creating the object does not contact the server.
 
     If the process dies, the instance expires after `ttl` seconds. If the lease is lost, for example in a long network
     partition, the instance is registered again automatically.
@@ -45,7 +45,7 @@ class Registration(Ephemeral[Instance]):
         service: The name of the service.
         address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings that are visible to clients.
-        weight: Relative share of requests; 0 to receive none.
+        weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
         ttl: How long the registration outlives a crashed process.
         id: An ID that is unique within the service. Random by default.
@@ -126,7 +126,7 @@ class Registration(Ephemeral[Instance]):
 
         Raises:
             UsageError: If a field is invalid.
-            CallTimeout: If it was not stored in time; the client keeps trying.
+            CallTimeout: If the change was not stored in time. The client keeps trying in the background.
             RequestRefused, ClosedError.
         """
         fields = {"address": address, "metadata": metadata, "weight": weight, "zone": zone}
@@ -168,14 +168,14 @@ class Registration(Ephemeral[Instance]):
             except ClosedError:
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
-                logger.error("%r at %s is not registered again: %s", self._value.service, self._value.id, error)
+                logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
 
 
 class Service:
     """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
     The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
+    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
     instance is deregistered promptly.
 
     Args:
@@ -213,7 +213,8 @@ class Service:
         """Decorate a function so that the instance is registered while it runs.
 
         Raises:
-            UsageError: If the function is of the wrong kind, or lacks a parameter that the service name refers to.
+            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
+                that the service name refers to.
         """
         check_function(function)
         name = CallName(self._service, function)

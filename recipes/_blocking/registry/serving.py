@@ -28,13 +28,13 @@ class Serving:
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
-    signal handler runs `drain` seconds later, so that clients stop using it before the port closes.
+    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
     missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
     of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Open it in the main thread, after the server has installed its signal handlers. Linux only.
+    Open this object in the main thread, after the server has installed its signal handlers. Only Linux is supported.
 
     Args:
         service: Name of the service.
