@@ -195,7 +195,7 @@ def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> 
         return f.client.watch("a").__enter__() if kind == "blocking" else f.do(opened())
 
     with make_server(server_kind) as replaced, any_client(kind, replaced.start().endpoint, timeout=20) as f:
-        with closing(watched()._reader):
+        with closing(watched()._opened()):
             for _ in range(5):
                 f.do(f.client.put("a", "x"))
         replaced.kill()
@@ -205,7 +205,7 @@ def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> 
             f.do(f.client.get("a"))
         session = f.do(f.client.session(30))
         watch = watched()
-        with closing(watch._reader):
+        with closing(watch._opened()):
             f.do(f.client.put("a", "y"))
             assert f.do(watch.next()).events
             assert session.state is LeaseState.HELD

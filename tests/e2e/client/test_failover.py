@@ -198,7 +198,7 @@ def _start_when_unreachable(bench: Bench, server: ServerProcess) -> None:
         start(None)
 
     port: Any = bench.backend
-    port._keeper_thread._revive = start
+    port._keeper._revive = start
     connection = bench.connections[0]
     if isinstance(connection, Connection):
         connection._unreachable = start
