@@ -1,4 +1,8 @@
-"""Time every page of the console on a large store: ``python -m benchmarks.console [bundled|etcd]``."""
+"""Time every page of the console on a large store: ``python -m benchmarks.console [bundled|etcd]``.
+
+"first" and "slowest" are response times without a browser, and include responses that still say "Loading…". "complete
+after" is the time from the first visit to a new console until the page has all its data. The store does not change.
+"""
 
 import asyncio
 import json

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -12,7 +11,7 @@ from coord.cli.options import options_of
 
 if TYPE_CHECKING:
     from coord.recipes.locks.contenders import Contender
-    from coord.recipes.locks.graph import LockGraph, LockWait
+    from coord.recipes.locks.graph import LockGraph, LockState, LockWait
 
 
 def add(app: typer.Typer) -> None:
@@ -25,29 +24,26 @@ def locks(
     prefix: Annotated[str, typer.Argument(help="Prefix of the names; all locks by default.")] = "",
 ) -> None:
     """List the holders and waiters of locks, and deadlocks."""
-    from coord.recipes.locks.graph import who
-
     options = options_of(context)
     with options.connect() as client:
         graph = client.lock_graph(prefix)
     if options.json:
         output.as_json(_document(graph))
         return
-    output.table(
-        ("NAME", "MODE", "STATE", "OWNER", "SINCE"),
-        (
-            (lock.name, each.mode, "holds" if each.holds else "waits", who(each), _since(each))
-            for lock in graph.locks
-            for each in lock.contenders
-        ),
-    )
+    rows = [_row(lock, each) for lock in graph.locks for each in lock.contenders]
+    output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since"))
     for cycle in graph.cycles():
-        output.line(f"deadlock: {'; '.join(map(str, cycle))}")
+        output.line(output.printable(f"deadlock: {'; '.join(map(str, cycle))}"))
 
 
-def _since(contender: Contender) -> str:
-    since = contender.owner.since
-    return datetime.fromtimestamp(since).strftime("%Y-%m-%d %H:%M:%S") if since else ""
+def _row(lock: LockState, each: Contender) -> dict[str, Any]:
+    return {
+        "name": lock.name,
+        "mode": "election" if lock.is_election else each.mode,
+        "state": ("leads" if lock.is_election else "holds") if each.holds else "waits",
+        "owner": str(each.owner) or f"lease {each.lease:x}",
+        "since": each.owner.since,
+    }
 
 
 def _document(graph: LockGraph) -> dict[str, Any]:
@@ -75,6 +71,7 @@ def _contender(each: Contender) -> dict[str, Any]:
         "task": each.owner.task,
         "since": each.owner.since,
         "key": output.b64(each.key),
+        "value": output.b64(each.owner.raw),
         "create_revision": each.create_revision,
         "lease": each.lease,
     }

@@ -11,7 +11,7 @@ _WORDS: Final = r"passw(?:or)?d|passphrase|secret|token|credential|(?:api|access
 _NAME: Final = re.compile(_WORDS, re.IGNORECASE)
 # A field of a JSON, YAML or INI document, a URL with a password, or a PEM key.
 _VALUE: Final = re.compile(
-    rf"""(?:{_WORDS})[\w./-]{{0,40}}\\*["']?\s{{0,4}}[:=]|://[^/\s:@]{{0,200}}:[^/\s@]{{1,200}}@|PRIVATE KEY-----""",
+    rf"""(?:{_WORDS})[\w./-]{{0,40}}\\*["']?\s{{0,4}}[:=]|://[^/\s:@]{{0,200}}:[^\s@]{{1,200}}@|PRIVATE KEY-----""",
     re.IGNORECASE,
 )
 _LOOKAHEAD: Final = 500

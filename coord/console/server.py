@@ -34,7 +34,11 @@ class LoopbackServer:
     def run(self) -> None:
         """Serve until interrupted."""
         hint = PlainTextResponse("Open the link that `coord ui` printed. It changes with every start.", 404)
-        app = Starlette(routes=[Mount(self._path, self._console), Mount("", hint)], lifespan=self._lifespan)
+        app = Starlette(
+            routes=[Mount(self._path, self._console)],
+            exception_handlers={404: lambda *_: hint},
+            lifespan=self._lifespan,
+        )
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", proxy_headers=False, ws="none"))
         # uvicorn raises the signal again after its shutdown, and the default handler would skip the caller's cleanup.
         signal.signal(signal.SIGTERM, server.handle_exit)

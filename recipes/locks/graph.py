@@ -83,6 +83,12 @@ class LockState:
         """The current holders."""
         return tuple(each for each in self.contenders if each.holds)
 
+    @property
+    def is_election(self) -> bool:
+        """Whether the holder is a candidate or has a custom value. Locks store their owner, or nothing in Go."""
+        owner = self.contenders[0].owner
+        return self.kind == "lock" and (owner.candidate or (bool(owner.raw) and not owner.client))
+
     def waits(self) -> Iterator[LockWait]:
         """Yield each waiter with its nearest blockers."""
         for position, each in enumerate(self.contenders):

@@ -31,6 +31,16 @@ def cli(capsys, endpoint: str, prefix: bytes):
     return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
 
 
+def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
+    lease = client.lease.grant(60).id
+    client.put(f"stock/{lease:x}", json.dumps({"host": "\x1b[2J", "pid": 7, "client": "c", "since": 1e99}), lease=lease)
+    with client.election("scheduler").lead("cron-1"):
+        assert [line.split() for line in cli("locks")[1].splitlines()[1:]] == [
+            ["scheduler", "election", "leads", "cron-1"],
+            ["stock", "lock", "holds", "pid", "7", "on", r"\x1b[2J"],
+        ]
+
+
 def test_drain(cli, client):
     with client.register("orders", "a:1"):
         assert cli("drain", "add", "orders", "a:1", "--reason", "update", "--duration", "1h")[:2] == (

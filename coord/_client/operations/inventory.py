@@ -81,8 +81,8 @@ async def async_read_inventory(
     names = {
         kind: await run_async(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()
     }
-    elections = [each for each in graph.locks if is_election(each)]
-    locks = [each for each in graph.locks if not is_election(each)]
+    elections = [each for each in graph.locks if each.is_election]
+    locks = [each for each in graph.locks if not each.is_election]
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
     prefixes["configs"] += tuple(name.encode() for name in names["configs"])
     prefixes |= {"locks": SHARED_LOCKS + lock_prefixes(locks), "elections": lock_prefixes(elections)}
@@ -136,12 +136,6 @@ async def list_names(backend: Backend, prefix: bytes, revision: int, deadline: f
                 names.add(unquote(name))
         more = page.more
     return tuple(sorted(names))
-
-
-def is_election(lock: LockState) -> bool:
-    """Return whether the holder is a candidate or has a custom value. Locks store their owner, or nothing in Go."""
-    owner = lock.contenders[0].owner
-    return lock.kind == "lock" and (owner.candidate or (bool(owner.raw) and not owner.client))
 
 
 def lock_prefixes(locks: list[LockState]) -> tuple[bytes, ...]:

@@ -62,7 +62,8 @@ async def _edit(page: PageRequest) -> Prompt:
         value, hint = "", "The current value is hidden. Enter a new one."
     else:
         hint = "Plain text for strings, JSON for other types."
-    fields = [Field("value", "Value", value, hint, multiline=True)]
+    withheld = value != stored.texts.get(name, "")  # submitting the empty field would erase the value
+    fields = [Field("value", "Value", value, hint, required=withheld, multiline=True)]
     return Prompt(
         f"Edit {clip(name)}" if name else "Add a field",
         "Review change",

@@ -40,6 +40,7 @@ async def lock(page: PageRequest) -> dict[str, Any]:
         "lock": found,
         "contenders": page.paginate(found.contenders if found else ()),
         "cycles": cycles,
+        "complete": index.complete,
         "diagram": wait_diagram([each for each in index.graph.locks if each.name in related], deadlocked),
     }
 

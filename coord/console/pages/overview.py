@@ -46,6 +46,8 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
     async def doctor() -> list[Finding]:
         return await asyncio.to_thread(account.blocking_client.doctor, lock_graph=account.feed.locks.graph)
 
+    if not account.feed.locks.complete:  # the checks would miss deadlocks and slow down the scan
+        return None, await inventory()
     # Busy clusters change constantly, so the checks run at most once per tick and after each action.
     findings = account.cache.get("doctor", doctor, account.ticks)
     return await asyncio.gather(findings, inventory())

@@ -1,5 +1,6 @@
 """Tests that need no browser: security, malicious data and shared watches."""
 
+import asyncio
 import html
 import logging
 import re
@@ -218,7 +219,7 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
 
 def test_secrets_are_masked_until_requested(store):
     with sample_data(store), mounted(store) as browser:
-        store.put("dsn", "postgres://app:hunter2@db/shop")
+        store.put("dsn", "postgres://app:hunter2/b64@db/shop")
         history = store.range("coord/config/", prefix=True).items[0].name
         revealing = ["config?name=/shop/", "actions/edit-field?name=/shop/&field=db/password"]
         revealing += [f"keys?key={key.replace('%', '%25')}" for key in ("/shop/db/password", "dsn", history)]
@@ -226,6 +227,7 @@ def test_secrets_are_masked_until_requested(store):
             assert "hunter2" not in loaded(browser, path), path
         for path in revealing:
             assert "hunter2" in loaded(browser, path + "&reveal=1"), path
+        assert re.search("<textarea[^>]* required", loaded(browser, revealing[1]))
 
 
 def test_every_revealed_secret_is_logged_once(store, caplog):
@@ -241,6 +243,19 @@ def test_every_revealed_secret_is_logged_once(store, caplog):
         "'keys' (key=token)",
         "'actions/save-field' (name=/app/&field=password)",
     ]
+
+
+def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, monkeypatch):
+    monkeypatch.setattr("coord.console.lock_index.LockIndex.scan", lambda *_: asyncio.Event().wait())
+    contend(store, store.lease.grant(600).id, "ledger", "holder", 1)
+    with mounted(store) as browser:
+        assert "This lock is free" not in browser.get("lock?name=ledger").text
+        contend(store, store.lease.grant(600).id, "ledger", "waiter", 2)
+        until(lambda: "waiter" in browser.get("tail").text, "the console has seen the waiter")
+        for path in ("", "locks", "lock?name=ledger", "job?name=backup", "cluster"):
+            text = browser.get(path).text
+            assert "Still scanning" in text, path
+            assert not re.search("Break|All checks passed", text), path
 
 
 def test_the_tree_counts_and_pages_folders_of_any_size(store):
@@ -285,6 +300,7 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
             assert httpx2.get(browser.base_url, cookies=before).status_code == 401
             return browser
 
+        assert httpx2.get(url.replace("/?", "?")).headers["location"] == url
         root = log_in("root", "root-password")
         until(lambda: watchers() == 1, "root is watching")
         for browser in (root, log_in("root", "root-password")) * 10:

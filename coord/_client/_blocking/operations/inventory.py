@@ -11,7 +11,6 @@ from coord._client.operations.inventory import (
     PREFIXES,
     SHARED_LOCKS,
     Inventory,
-    is_election,
     list_names,
     lock_prefixes,
 )
@@ -34,8 +33,8 @@ def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_l
     deadline = call_deadline(backend, timeout)
     graph = run_blocking(graph_of_keys(backend, keys, revision, deadline))
     names = {kind: run_blocking(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()}
-    elections = [each for each in graph.locks if is_election(each)]
-    locks = [each for each in graph.locks if not is_election(each)]
+    elections = [each for each in graph.locks if each.is_election]
+    locks = [each for each in graph.locks if not each.is_election]
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
     prefixes["configs"] += tuple(name.encode() for name in names["configs"])
     prefixes |= {"locks": SHARED_LOCKS + lock_prefixes(locks), "elections": lock_prefixes(elections)}
