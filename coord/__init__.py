@@ -10,8 +10,8 @@ with coord.connect("http://127.0.0.1:2379") as client:
     client.put("greeting", "hello")
 ```
 
-If no endpoint is configured, a local server is used; see `coord.Client`. `coord.aio` has the same names for asyncio.
-The most common types and exceptions are here; `coord.types` and `coord.errors` have all of them.
+If no endpoint is configured, a local server is used; see `coord.Client`. `coord.aio` provides the same API for asyncio.
+The most common types and exceptions are exported here; see `coord.types` and `coord.errors` for the rest.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from coord._core import fork as _fork  # noqa: F401  # pyright: ignore[reportUnu
 from coord._core import shutdown as _shutdown  # noqa: F401  # pyright: ignore[reportUnusedImport]
 from coord._core.version import __version__ as __version__
 
-# Names are imported on first use. After a change of these imports, run `python -m tools.generate`.
+# Names are imported on first use. After changing these imports, run `python -m tools.generate`.
 if TYPE_CHECKING:
     from coord import aio as aio
     from coord import errors as errors

@@ -94,7 +94,7 @@ def _rebuild(kind: type[CoordError], message: str, facts: dict[str, Any]) -> Coo
 class RequestError(CoordError):
     """A request to the server failed.
 
-    Catch it to handle all failed requests. Check `outcome_known` before you repeat a write.
+    Catch this exception to handle any failed request. Check `outcome_known` before retrying a write.
 
     Attributes:
         code: gRPC status code, 0 if there is none.
@@ -116,7 +116,7 @@ class RequestError(CoordError):
 
 
 class UsageError(CoordError, ValueError):
-    """An argument is invalid, or the call is not allowed here. Nothing was sent.
+    """An argument is invalid, or the call is not allowed in this context. Nothing was sent.
 
     Fix the calling code; the message says what is wrong. Retrying does not help.
 
@@ -136,8 +136,8 @@ class UsageError(CoordError, ValueError):
 class ClosedError(CoordError):
     """The client, or an object created from it, is closed.
 
-    Use the object inside its `with` block, or create a new client. In background threads, this error is a signal to
-    stop.
+    Use the object inside its `with` block, or create a new client. In a background thread, treat this error as a signal
+    to stop.
     """
 
 
@@ -146,20 +146,20 @@ class ForkedError(CoordError):
 
 
 class NotConfigured(CoordError):
-    """No endpoint is configured, and a local server is not allowed here. Set ``COORD_ENDPOINTS``."""
+    """No endpoint is configured and the local server is not allowed. Set ``COORD_ENDPOINTS``."""
 
 
 class LocalServerError(CoordError):
     """The local server could not be started or reached. See the message for the reason.
 
-    Its log is ``server.log`` in the directory that ``coord local status`` shows.
+    The server's log is ``server.log`` in the directory shown by ``coord local status``.
     """
 
 
 class Unavailable(RequestError):
     """No server was reachable, or the cluster has no leader. The request was not applied and can be retried.
 
-    Retry after a delay. If it persists, check the endpoints and run ``coord status --cluster``.
+    Retry after a delay. If the error persists, check the endpoints and run ``coord status --cluster``.
     """
 
     retryable = True
@@ -168,7 +168,7 @@ class Unavailable(RequestError):
 class CallTimeout(RequestError, TimeoutError):
     """The server did not respond before the timeout. The call had no effect and can be retried.
 
-    If it happens often, raise the `timeout`, or check the load on the servers with ``coord doctor``.
+    If this happens often, increase the `timeout` or check the load on the servers with ``coord doctor``.
     """
 
     retryable = True
@@ -177,7 +177,7 @@ class CallTimeout(RequestError, TimeoutError):
 class OutcomeUnknown(RequestError):
     """A write was sent but no response arrived, so it may or may not have been applied. Read before retrying.
 
-    Repeat the write without reading only if applying it twice is harmless.
+    Retry the write without reading first only if applying it twice is harmless.
 
     Attributes:
         name: Name of the election whose leadership was to be transferred.
@@ -196,9 +196,9 @@ class HistoryLost(CoordError):
     Attributes:
         cluster_id: ID of the cluster that responded.
         expected_cluster_id: The previously known cluster ID.
-        revision: Revision of its response.
+        revision: Revision in the response.
         seen_revision: A newer revision that was seen before.
-        term: Raft term of its response.
+        term: Raft term in the response.
         seen_term: A newer Raft term that was seen before.
     """
 
@@ -213,7 +213,7 @@ class HistoryLost(CoordError):
 class RequestRefused(RequestError):
     """The server rejected the request.
 
-    `text` gives the reason. Change the request, because the server would reject it again.
+    `text` gives the reason. Retrying the same request will not help.
     """
 
 
@@ -242,7 +242,7 @@ class SpaceExceeded(RequestRefused):
 
 
 class RequestTooLarge(RequestRefused):
-    """The request is larger than the server allows. Split it, or raise the server's limit."""
+    """The request is larger than the server allows. Split it or increase the server's limit."""
 
 
 class PermissionDenied(RequestRefused):
@@ -262,13 +262,13 @@ class AuthenticationFailed(RequestRefused):
 class CertificateError(AuthenticationFailed):
     """The TLS handshake failed because the client or the server rejected a certificate.
 
-    The message says which side rejected it. Check the files in `coord.Tls`, their expiry dates, and that the server's
-    certificate lists the endpoint's host.
+    The message says which side rejected it. Check the files in `coord.Tls` and their expiry dates, and make sure that
+    the server's certificate lists the endpoint's host.
     """
 
 
 class Unsupported(RequestRefused):
-    """The server does not implement this method. It may be an older version.
+    """The server does not implement this method, possibly because it is an older version.
 
     Upgrade the server, or avoid the feature.
     """
@@ -278,12 +278,12 @@ class LeaseLost(CoordError):
     """A lease expired, was revoked, or could not be renewed in time. Its keys have been or will be deleted.
 
     Stop the work that depended on the lease, and acquire the resource again. If short pauses or outages cause this
-    error, raise the `ttl`.
+    error, increase the `ttl`.
 
     Attributes:
         cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn".
         lease: ID of the lease.
-        name: Name of the lock, election or shard that was held with it.
+        name: Name of the lock, election or shard that was held with the lease.
         fence: The key's create revision.
         remaining: Seconds of guaranteed ownership left, if that was less than required.
     """
@@ -308,13 +308,13 @@ class LeadershipLost(LeaseLost):
 
 
 class ShardLost(LeaseLost):
-    """A shard was lost, because its lease ended or because it was not released in time. Stop working on it."""
+    """A shard was lost because its lease was lost or it was not released in time. Stop working on it."""
 
 
 class JobLost(LeaseLost):
     """A job was requeued while it was being processed. Another consumer may already have it.
 
-    Stop working on it. Make jobs idempotent, and raise the visibility timeout if they need more time.
+    Stop working on the job. Make jobs idempotent, and increase the visibility timeout if they need more time.
 
     Attributes:
         cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired.
@@ -349,14 +349,14 @@ class WaitTimeout(CoordError, TimeoutError):
 class QueueEmpty(WaitTimeout, queue.Empty, asyncio.QueueEmpty):
     """No job became available before the timeout.
 
-    Call again, or omit the `timeout` to wait for the next job.
+    Retry, or omit the `timeout` to wait for the next job.
     """
 
 
 class QueueFull(WaitTimeout, queue.Full, asyncio.QueueFull):
-    """The queue had no free space before the timeout. The job was not enqueued.
+    """The queue was still full when the timeout expired. The job was not enqueued.
 
-    Slow down the producers, add consumers, or raise the queue's size limit.
+    Slow down the producers, add consumers, or increase the queue's size limit.
     """
 
 
@@ -420,10 +420,10 @@ class TxnConflict(CoordError):
 class NotOwner(CoordError, RuntimeError, ValueError):
     """The caller tried to release or use something that it does not hold.
 
-    It also inherits from the errors that `threading` raises in this case: `RuntimeError` for a lock and `ValueError`
-    for a bounded semaphore.
+    This exception also inherits from the errors that `threading` raises in this case: `RuntimeError` for a lock and
+    `ValueError` for a bounded semaphore.
 
-    Check for a second release, or use a `with` block, which releases exactly once.
+    Check for a double release, or use a `with` block, which releases exactly once.
 
     Attributes:
         name: Name of the lock, election or job.
@@ -463,7 +463,7 @@ class OutOfBounds(CoordError, ValueError):
 
 
 class AlreadyRunning(CoordError):
-    """The block was not entered, because another caller is running the same job.
+    """The block was not entered because another caller is running the same job.
 
     This is expected when several processes start the same job. Skip the work, or try again later.
 
@@ -477,7 +477,7 @@ class AlreadyRunning(CoordError):
 
 
 class AlreadyDone(CoordError):
-    """The block was not entered, because the job has already been completed.
+    """The block was not entered because the job has already been completed.
 
     This is expected in all processes but the first. Skip the work, and use `result` if you need it.
 
@@ -493,7 +493,7 @@ class AlreadyDone(CoordError):
 class OnceFailed(CoordError):
     """A run-once job failed on every allowed attempt.
 
-    Fix the cause, which is in `error`, then reset the job so that it can run again.
+    Fix the cause given in `error`, then reset the job so that it can run again.
 
     Attributes:
         name: Name of the job.
@@ -509,10 +509,10 @@ class OnceFailed(CoordError):
 class ConfigInvalid(CoordError, ValueError):
     """A configuration does not match its model. It was neither applied nor written.
 
-    Correct the fields that the message names, or restore an earlier revision with ``coord config rollback``.
+    Correct the fields listed in the message, or restore an earlier revision with ``coord config rollback``.
 
     Attributes:
-        revision: Revision at which it was read, 0 if it is not stored.
+        revision: Revision at which the configuration was read, or 0 if it is not stored.
     """
 
     revision: int = 0
@@ -548,7 +548,7 @@ class RevisionNotFound(CoordError, LookupError):
 
 
 class MessagesMissed(CoordError):
-    """Messages were deleted from a topic before the subscription read them. It resumes at the next message.
+    """Messages were deleted from a topic before they were read. The subscription resumes at the next message.
 
     Reload any state that you derive from the messages, and continue reading.
 
@@ -582,7 +582,7 @@ class NoInstances(CoordError):
 class CheckFailed(CoordError):
     """A health check returned False or did not finish in time. This error is reported, not raised.
 
-    Check the dependency that the health check tests, or raise the check's timeout.
+    Check the dependency that the health check tests, or increase the check's timeout.
     """
 
 

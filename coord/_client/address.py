@@ -79,7 +79,7 @@ def parse(url: str) -> Target:
             users.add(user)
         endpoints.append(Endpoint(_host_port(rest), SCHEME_USES_TLS[scheme]))
     if len(users) > 1:
-        raise UsageError("the endpoints name different users")
+        raise UsageError("the endpoints specify different users")
     name, password = users.pop() if users else (None, None)
     return Target(tuple(dict.fromkeys(endpoints)), name, password)
 

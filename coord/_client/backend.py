@@ -286,7 +286,7 @@ class Watching:
         try:
             return None if self._inbox.confirmed(len(self._tokens)) is None else self._hub.lag()
         except CoordError:
-            return None  # next() raises it
+            return None  # next() raises the error
 
 
 class Declared:

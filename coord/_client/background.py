@@ -45,8 +45,8 @@ class _Task(ABC):
     Attributes:
         name: Used in log messages, and as the name of the thread or task.
         error: The exception the task failed with, or None if it is running, returned or was stopped.
-        outlasts_close: Whether client shutdown and process exit wait for the task indefinitely. Such a task holds
-            ownership while it runs a user function, so revoking its leases early would allow a second owner.
+        outlasts_close: Whether client shutdown and process exit wait for the task indefinitely. Such a task holds a
+            lock or leadership while it runs a user function, so revoking its leases early would allow a second owner.
     """
 
     outlasts_close = False
@@ -76,7 +76,7 @@ class _Task(ABC):
             return  # this is how a task is stopped
         self.error = error
         if isinstance(error, ClosedError) and is_exiting():
-            logger.info("the background task %r ended with the process: %s", self.name, error)
+            logger.info("the background task %r stopped at process exit: %s", self.name, error)
         else:
             logger.error("the background task %r failed", self.name, exc_info=error)
 
@@ -110,7 +110,7 @@ class _Tasks(Generic[T]):
         self._closed = False
 
     def start(self, function: TaskFunction, *, name: str) -> T:
-        """Run `function` until it returns, is stopped, or the client is closed.
+        """Run `function` until it returns, the task is stopped, or the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -217,7 +217,7 @@ at_exit(ExitStage.FINISH_TASKS, _finish_at_exit)
 
 
 class AsyncBackgroundTask(_Task):
-    """A background task of an asyncio client, which runs in a task."""
+    """A background task of an asyncio client, which runs in an `asyncio.Task`."""
 
     def __init__(self, backend: BackendBase, function: TaskFunction, name: str) -> None:
         super().__init__(backend, name)

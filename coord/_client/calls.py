@@ -35,7 +35,7 @@ _DELETED: Callable[[Any], int] = attrgetter("deleted")
 
 
 class Call(NamedTuple, Generic[T]):
-    """A call that can be sent.
+    """A description of one RPC.
 
     Attributes:
         method: The entry in the method table.
@@ -43,7 +43,7 @@ class Call(NamedTuple, Generic[T]):
         read: Converts the response message to the result.
         write: Whether the call is non-idempotent, and so must not be retried if it may have been applied.
         linearizable: Whether the response reflects every previously acknowledged write.
-        done_error: If a retry fails with this error, an earlier attempt was applied.
+        done_error: The error that, when returned for a retry, proves that an earlier attempt was applied.
         metadata: Sent in addition to the token.
     """
 
@@ -75,7 +75,7 @@ def no_result(response: Any) -> None:
 
 
 def query(method: Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
-    """Describe a call that is safe to retry. `fields` are those of its request."""
+    """Describe a call that is safe to retry. `fields` are the fields of the request message."""
     return Call(method, method.request(**fields), read)
 
 

@@ -113,8 +113,8 @@ class ClientBase:
     def health(self) -> Health:
         """The connection state, for readiness probes. Never blocks.
 
-        Calls, lease renewals and watches keep it up to date. While it is not `ok`, reading it also sends a request in
-        the background, so that an idle client can recover.
+        Calls, lease renewals and watches keep the state up to date. While it is not `ok`, reading this property also
+        sends a request in the background, so that an idle client can recover.
         """
         health = self._history.monitor.health
         if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
@@ -125,10 +125,10 @@ class ClientBase:
 class AsyncClient(ClientBase, AsyncRecipes):
     """A client for etcd or the bundled server, with key-value calls, watches, sessions and all recipes.
 
-    It connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An asyncio
-    client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
+    The client connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An
+    asyncio client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
 
-    Keys and values are bytes or str, which is encoded as UTF-8. Results contain bytes. A call's `timeout` covers
+    Keys and values are bytes or str; strings are encoded as UTF-8. Results contain bytes. A call's `timeout` covers
     connecting and all retries. It is a number of seconds, a timedelta or a string such as ``"30s"``. None waits
     forever, and 0 makes a single attempt of up to one second.
 
@@ -147,7 +147,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
     Raises:
         UsageError: If the URL or an argument is malformed.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        NotConfigured: If no endpoint is given and the local server is not allowed.
     """
 
     def __init__(
@@ -189,9 +189,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Stop background tasks, deregister instances, revoke leases and cancel all calls. Idempotent.
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
-        most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
-        `every` or `leader_only` function, which is awaited without a timeout. In asyncio, calls that were not awaited,
-        such as `put_nowait`, are completed first.
+        most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
+        for a running `every` or `leader_only` function. In asyncio, calls that were not awaited, such as `put_nowait`,
+        are completed first.
         """
         try:
             try:
@@ -218,7 +218,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         serializable: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> KeyValue | None:
-        """Return a key, or None if it does not exist.
+        """Return the key-value pair for `key`, or None if the key does not exist.
 
         With `serializable`, a member responds from its local state, which may be stale.
 
@@ -245,7 +245,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         count_only: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> RangeResult:
-        """Read several keys at one revision.
+        """Read several keys at the same revision.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -276,7 +276,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         keys_only: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over all keys with this prefix, in order and at one revision.
+        """Iterate in order over all keys with this prefix, as of a single revision.
 
         The keys are read in pages of `page` keys, and `timeout` applies to each page.
 
@@ -311,7 +311,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Write one key.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -322,7 +322,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Like `put`, but for a request built with `coord.ops`.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return await self._caller.run(calls.put(request, self._namespace), timeout)
@@ -340,7 +340,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Delete a key or a range. Deleting a missing key is not an error.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
@@ -355,7 +355,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has already been compacted.
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         await self._caller.run(calls.compact(revision, physical=physical), timeout)
@@ -382,13 +382,13 @@ class AsyncClient(ClientBase, AsyncRecipes):
             key: The key, or the start of the range.
             prefix: Watch every key that begins with `key`.
             range_end: Watch every key from `key` up to, but not including, this one.
-            from_revision: The first revision to deliver; 0 for changes from now on. "Now" is when the server has
-                created the watch, which ``async with client.watch(…)`` waits for.
+            from_revision: The first revision to deliver, or 0 for all changes after the server has created the watch.
+                ``async with client.watch(…)`` waits until the watch has been created.
             previous: Also deliver the previous value of each key.
             puts: Deliver puts.
             deletes: Deliver deletions.
-            on_compacted: What to do if the next events have been compacted. "resync" delivers the whole range at one
-                revision, in a batch with ``resync=True``, and continues from there. "raise" fails the watch with
+            on_compacted: What to do if the next events have been compacted. "resync" delivers a snapshot of the whole
+                range in a batch with ``resync=True``, and continues from there. "raise" fails the watch with
                 `Compacted`.
             progress: Also deliver empty batches, whose revision indicates the progress of the watch.
             timeout: Timeout in seconds for each wait. None waits forever.
@@ -402,7 +402,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return AsyncWatch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     async def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
-        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share one.
+        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share a lease.
 
         Keys written with ``lease=session.lease`` exist as long as this client does.
 
@@ -427,7 +427,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """Run a coroutine function that takes the backend as a background task, until the client is closed.
+        """Run a coroutine function as a background task until the client is closed, passing it the backend.
 
         Raises:
             ClosedError: If the client was closed.
@@ -472,8 +472,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Return the address of the cluster's leader.
 
         Raises:
-            Unavailable: If there is no leader, or no member advertises its address. CallTimeout, Unavailable,
-            RequestRefused, ClosedError.
+            Unavailable: If there is no leader, or no member advertises its address.
+            CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (await self._caller.leader(timeout)).address
 
@@ -491,7 +491,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return await async_read_inventory(self._caller, self._backend, timeout, find_locks=locks)
 
     async def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
-        """Check the cluster and the objects in it, and return the problems, most severe first.
+        """Check the cluster and the objects in it, and return any problems found, most severe first.
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
@@ -532,10 +532,10 @@ class AsyncClientTxn(TxnBuilder):
         self._caller = caller
 
     async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Send the transaction. The result is true if all conditions held, and has one result for each operation.
+        """Send the transaction. The result is truthy if all conditions held, and contains each operation's result.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)

@@ -6,7 +6,7 @@ user::
     start.lock    locked while a process starts the server, and while the server stops because it is idle
     data.lock     locked by the server as long as it runs
     server.sock   the socket that it listens on
-    server.json   its process id, host, version and start time, for people and for `coord local status`
+    server.json   its process id, host, version and start time, for humans and for `coord local status`
     server.log    its log
     data/         its data directory
 
@@ -40,7 +40,7 @@ from coord._system.peers import peer_pid
 from coord.errors import CallTimeout, CoordError, LocalServerError, LocalServerNotice, NotConfigured
 
 START_TIMEOUT = 60.0
-"""How long to wait until a new server accepts connections."""
+"""How long to wait for a new server to accept connections."""
 
 _POLL_SECONDS = 0.02
 
@@ -94,7 +94,7 @@ def check_allowed() -> None:
     if container:
         raise NotConfigured(
             f"no endpoint is configured, and in {container} other containers could not reach a local server; set "
-            "COORD_ENDPOINTS to your cluster, or COORD_LOCAL=1 to use a local server of this container"
+            "COORD_ENDPOINTS to your cluster, or COORD_LOCAL=1 to use a local server in this container"
         )
 
 
@@ -144,7 +144,7 @@ class LocalServer:
         """Start the server if it is not running, and wait until it accepts connections.
 
         Raises:
-            CallTimeout: If that takes longer than `timeout`, and `timeout` is shorter than `START_TIMEOUT`. Startup
+            CallTimeout: If startup takes longer than `timeout`, and `timeout` is shorter than `START_TIMEOUT`. Startup
                 continues in the background.
             LocalServerError: If the directory belongs to another user, or the server failed to start. The message
                 includes the server's log.
@@ -178,10 +178,11 @@ class LocalServer:
         """Stop the server and wait for it to exit.
 
         Returns:
-            False if it was not running.
+            False if the server was not running.
 
         Raises:
-            LocalServerError: If it did not stop in time, runs on another host, or its process ID is unknown.
+            LocalServerError: If the server did not stop in time or runs on another host, or if its process ID is
+                unknown.
         """
         if not self.directory.exists():
             return False
@@ -195,7 +196,7 @@ class LocalServer:
                 pid = int(self._server_info().get("pid", 0))
             if pid <= 1:
                 raise LocalServerError(
-                    f"the local server runs, but its process id is not in {self.directory}/server.json"
+                    f"the local server is running, but its process ID is not in {self.directory}/server.json"
                 )
             processes.terminate(pid)
             while self._data_locked():
@@ -208,7 +209,7 @@ class LocalServer:
         return self._listener() is not None
 
     def _listener(self) -> int | None:
-        """Return the ID of the process that listens on the socket: 0 if it is unknown, None if there is none."""
+        """Return the PID of the process listening on the socket: 0 if unknown, None if nothing is listening."""
         with local_sockets.new_socket() as probe:
             probe.settimeout(1.0)
             try:
@@ -237,7 +238,9 @@ class LocalServer:
             LocalServerError: If the directory belongs to another user or is accessible to others.
         """
         if not self.directory.is_dir() or not files.is_own(self.directory):
-            raise LocalServerError(f"{self.directory} is not a directory of this user; set COORD_LOCAL_DIR to another")
+            raise LocalServerError(
+                f"{self.directory} is not a directory owned by this user; set COORD_LOCAL_DIR to a different path"
+            )
         if not files.is_private(self.directory):
             raise LocalServerError(
                 f"{self.directory} is accessible to other users; set COORD_LOCAL_DIR to a new directory, or "
@@ -274,7 +277,7 @@ class LocalServer:
         while not self._connects():
             if child is not None and child.poll() is not None:
                 if not self._data_locked():
-                    raise LocalServerError(f"the local server ended with status {child.returncode}{excerpt()}")
+                    raise LocalServerError(f"the local server exited with status {child.returncode}{excerpt()}")
                 child = None  # another process started one concurrently
             if child is None and self._data_locked():
                 self._check_host()
@@ -342,7 +345,7 @@ def _python_path() -> list[str]:
 
 
 def _log_excerpt(path: Path, offset: int) -> str:
-    """Return the end of the log for an error message. An old traceback before `offset` is not blamed for a failure."""
+    """Return the log's tail for an error message, skipping output before `offset`, such as old tracebacks."""
     try:
         new = path.read_bytes()[offset:][-2000:].decode("utf-8", "replace")
     except OSError as error:

@@ -40,7 +40,7 @@ LOOP_SECONDS: Final = 1.0
 class _NetworkBackend(BackendBase):
     """Owns a client's watch stream and keeper thread.
 
-    The leases stay alive as long as the client, a recipe or a guard refers to the backend.
+    The leases stay alive as long as the client, a recipe or a guard references the backend.
     """
 
     _new_mailbox: Callable[[], Any]

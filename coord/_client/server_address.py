@@ -34,7 +34,7 @@ class ServerAddress:
     """Where a client connects, and the server that was started for it.
 
     Attributes:
-        url: One URL or several.
+        url: One or more URLs.
         local: The local server, which is restarted whenever it is unreachable. None for other addresses.
         embedded: A server in this process, which the client stops when it is closed; None for other addresses.
         pid: The process that started the embedded server.
@@ -61,7 +61,7 @@ class ServerAddress:
         """Check that the server can be reached from this process.
 
         Raises:
-            ForkedError: If it is embedded in the parent process.
+            ForkedError: If the server is embedded in the parent process.
         """
         if self.embedded is not None and self.pid != os.getpid():
             raise ForkedError(
@@ -108,7 +108,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
 
     Raises:
         UsageError: If the URL is malformed.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        NotConfigured: If no endpoint is given and the local server is not allowed.
         LocalServerError: If an embedded server could not start, or the local server's directory is not private.
     """
     use_variables = False
@@ -119,7 +119,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     if url is None:
         check_allowed()
         local = LocalServer()
-        if os.path.lexists(local.socket_path):  # otherwise it is checked when the server is started
+        if os.path.lexists(local.socket_path):  # otherwise the check happens when the server is started
             local.check_directory()
         warn_local_server(local.directory)
         return ServerAddress(local.url, local=local)

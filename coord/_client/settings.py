@@ -64,7 +64,7 @@ class Settings:
     """Endpoints and credentials.
 
     Attributes:
-        endpoints: At least one.
+        endpoints: One or more endpoints.
         tls: Certificates for https endpoints. None uses the system trust store.
         user: User name; None for no authentication.
         password: The user's password, or a source that is read before each login.
@@ -91,7 +91,7 @@ class Settings:
 def connection_settings(
     urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
 ) -> Settings:
-    """Build connection settings. Arguments override the URL. With `variables`, etcdctl's fill in the rest.
+    """Build connection settings. Arguments override the URL. With `variables`, etcdctl's variables are defaults.
 
     Raises:
         UsageError: If the endpoints are malformed, or contradict the other arguments.

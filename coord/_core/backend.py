@@ -35,7 +35,7 @@ class WatchTarget:
         range_end: End of the range, empty for a single key.
         puts: Whether to receive puts. Unwanted events are filtered on the server.
         deletes: Whether to receive deletions.
-        newest: The most recently modified key in the read that the watch follows. The client uses it to detect a store
+        newest: The most recently modified key in the read that precedes the watch. The client uses it to detect a store
             that was restored from a backup.
     """
 
@@ -98,8 +98,8 @@ class Session(Protocol):
 class Ticket(Protocol):
     """A unique key that a recipe creates for the duration of an operation.
 
-    It is recorded in the session's ledger before it is created, and removed only once its deletion is confirmed or its
-    lease has ended, so no failure can leak the key.
+    The key is recorded in the session's ledger before it is created. The record is removed only once the deletion is
+    confirmed or the lease is gone, so no failure can leak the key.
     """
 
     @property
@@ -128,7 +128,7 @@ class Watching(Protocol):
         ...
 
     def close(self) -> None:
-        """Stop watching. Idempotent, and never blocks."""
+        """Stop watching. Idempotent and non-blocking."""
         ...
 
     @property
@@ -162,7 +162,7 @@ class Declared(Protocol):
         ...
 
     async def withdraw(self, farewell: bytes | None = None) -> None:
-        """Delete the key and stop maintaining it. Like `Backend.withdraw` this cannot be interrupted.
+        """Delete the key and stop maintaining it. Like `Backend.withdraw`, this cannot be interrupted.
 
         If given, `farewell` is written as the key's final value before the deletion, so that watchers see it.
         """
@@ -194,7 +194,7 @@ class Backend(Protocol):
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the client is closed, or when the background task that uses this backend is stopped.
 
-        It is called immediately if that has already happened. It must not block.
+        The callback is called immediately if that has already happened. It must not block.
 
         Returns:
             A function that removes the callback.
@@ -217,7 +217,7 @@ class Backend(Protocol):
         """Commit a transaction. An attempt is retried only if it definitely had no effect.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CoordError: As in `range`.
         """
         ...
@@ -248,7 +248,7 @@ class Backend(Protocol):
         ...
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
-        """Read the remaining time of any client's lease.
+        """Read the remaining TTL of any client's lease.
 
         Raises:
             CoordError: As in `range`.
@@ -285,7 +285,7 @@ class Backend(Protocol):
     async def withdraw(self, *tickets: Ticket) -> bool:
         """Delete the tickets' keys in one transaction.
 
-        If there is no prompt response, the keeper retries until the deletion is confirmed or the lease has ended. An
+        If there is no prompt response, the keeper retries until the deletion is confirmed or the lease is gone. An
         interrupt or cancellation is deferred until the tickets have been handed to the keeper. No other error is
         raised.
 
@@ -301,7 +301,7 @@ class Backend(Protocol):
     def limit(self, ticket: Ticket, until: float, over: Callable[[], None]) -> bool:
         """Release a guard's ticket at `until`, unless the guard releases it first.
 
-        The keeper then calls `over` on its thread, so it must not block. Calling this again replaces the limit.
+        The keeper then calls `over` on its own thread, so `over` must not block. Calling this again replaces the limit.
 
         Returns:
             False if the guard no longer owns the ticket.

@@ -1,4 +1,4 @@
-"""Builder for transactions: ``.when(missing("k")).put("k", "v")``. Its subclasses commit them."""
+"""Transaction builder: ``.when(missing("k")).put("k", "v")``. Subclasses implement the commit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class TxnBuilder:
         """Add conditions. The transaction succeeds if all of them hold.
 
         Raises:
-            UsageError: If an argument is not a condition: ``value("k") == "x"`` is one, ``"k" == "x"`` is not.
+            UsageError: If an argument is not a condition, such as ``"k" == "x"`` instead of ``value("k") == "x"``.
         """
         for compare in compares:
             if not isinstance(compare, Compare):
@@ -41,7 +41,7 @@ class TxnBuilder:
         return self
 
     def otherwise(self, *operations: Op) -> Self:
-        """Add operations that run if one of the conditions does not hold."""
+        """Add operations that run if any condition fails."""
         self._otherwise.extend(_checked(operations))
         return self
 
@@ -85,7 +85,7 @@ class TxnBuilder:
 
     @property
     def op(self) -> Txn:
-        """Return the transaction as a value, which can also be nested in another one."""
+        """Return the transaction as a value, which can be nested in another transaction."""
         return Txn(tuple(self._compares), tuple(self._then), tuple(self._otherwise))
 
 

@@ -41,7 +41,7 @@ def is_async(function: object) -> bool:
 
 
 def parameters(function: Callable[..., Any]) -> list[str]:
-    """Return the names of a function's parameters; none for a builtin without a signature."""
+    """Return a function's parameter names, or no names for a builtin without a signature."""
     import inspect
 
     try:
@@ -83,7 +83,7 @@ def async_check_callback(callback: object) -> None:
 
 
 def call(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a user's function.
+    """Call a user-supplied function.
 
     Raises:
         UsageError: If it returned an awaitable, a generator or a `contextmanager` instead of doing its work.

@@ -13,7 +13,7 @@ Duration = float | timedelta | str
 """Seconds, a `timedelta`, or a string with the units ms, s, m, h and d, such as ``"30s"`` or ``"1h30m"``."""
 
 Timeout = Duration | Default | None
-"""A `Duration`, None for no limit, or `DEFAULT`. With 0 a call makes one attempt and does not wait."""
+"""A `Duration`, None for no limit, or `DEFAULT`. With 0, a call makes one attempt and does not wait."""
 
 CALL_SECONDS: Final = 5.0
 """Default request timeout. Also used for requests that ignore the caller's timeout."""

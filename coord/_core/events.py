@@ -20,7 +20,7 @@ class CallEnded:
     """A call to the server finished, including all retries. Lease renewals count as calls; watches do not.
 
     Attributes:
-        method: Name of etcd's method, such as "Put".
+        method: Name of the etcd RPC method, such as "Put".
         endpoint: Address of the last server that was tried; empty if none was.
         seconds: How long the call took.
         error: The error raised to the caller, or None on success.
@@ -37,9 +37,9 @@ class CallRetried:
     """An attempt failed and the call will be retried.
 
     Attributes:
-        method: Name of etcd's method.
+        method: Name of the etcd RPC method.
         endpoint: Address of the server that was tried.
-        reason: Why it failed.
+        reason: Why the attempt failed.
     """
 
     method: str
@@ -49,7 +49,7 @@ class CallRetried:
 
 @dataclass(frozen=True, slots=True)
 class Acquired:
-    """A lock, a permit, leadership, a shard or a job was acquired. One `Released` or `Lost` follows.
+    """A lock, permit, leadership, shard or job was acquired. Exactly one `Released` or `Lost` event follows.
 
     Attributes:
         kind: "lock", "permit", "leadership", "shard" or "job".
@@ -122,10 +122,10 @@ _postponed: Final[deque[tuple[AnyEvent, tuple[Listener, ...]]]] = deque()
 
 
 def add_listener(function: Listener) -> Callable[[], None]:
-    """Call `function` with every event of all clients and recipes in this process; see `coord.events`.
+    """Call `function` for every event from any client or recipe in this process; see `coord.events`.
 
-    It runs synchronously in the thread or task where the event occurs, which may be the thread that renews leases, so
-    it must not block. Its exceptions are logged.
+    The function runs synchronously in the thread or task where the event occurs, which may be the thread that renews
+    leases, so it must not block. Exceptions it raises are logged.
 
     Returns:
         A function that removes the listener. Idempotent.
@@ -165,7 +165,7 @@ EmitEnd = Callable[[type[Released] | type[Lost], str], None]
 def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
     """Emit `Acquired`, and return a function that emits the matching `Released` or `Lost` once.
 
-    That function takes the event's class and last field, and notifies the same listeners.
+    The returned function takes the event's class and last field, and notifies the same listeners.
     """
     told, began, untold = tuple(listeners), now(), [True]
     _call(Acquired(kind, name, fence, waited), told)

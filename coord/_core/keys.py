@@ -5,7 +5,7 @@ from __future__ import annotations
 from coord.errors import UsageError
 
 EVERYTHING = b"\x00"
-"""As the end of a range: no upper bound. As the start: the first possible key."""
+"""Means no upper bound as the end of a range, and the first possible key as the start."""
 
 
 def to_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
@@ -34,8 +34,8 @@ def as_text(name: bytes) -> str:
 def prefix_end(prefix: bytes) -> bytes:
     """Return the end of the range that contains exactly the keys that start with `prefix`.
 
-    It is the prefix up to its last byte that is not 0xff, with that byte incremented. Without such a byte the range has
-    no upper bound. Other clients got this wrong for prefixes that end in a slash and deleted unrelated keys.
+    The end is the prefix up to its last byte that is not 0xff, with that byte incremented. Without such a byte the
+    range has no upper bound. Other clients got this wrong for prefixes that end in a slash and deleted unrelated keys.
 
     Source: etcd clientv3/op.go getPrefix.
     """

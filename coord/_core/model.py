@@ -31,7 +31,7 @@ class Header(NamedTuple):
 
 
 class KeyValue(NamedTuple):
-    """One key at one revision.
+    """A key-value pair at a specific revision.
 
     Attributes:
         key: The key without the client's namespace.
@@ -92,8 +92,8 @@ class RangeResult:
 
     Attributes:
         header: The response header. Its revision is the store's current one, even for a historical read.
-        items: The keys.
-        more: True if there are more keys than the limit.
+        items: The key-value pairs.
+        more: True if the limit truncated the result.
         count: Number of keys in the range, regardless of limit and filters.
     """
 
@@ -140,7 +140,7 @@ class Joined(NamedTuple):
     """Result of `Join`.
 
     Attributes:
-        fence: Create revision of the key, which this request or an earlier one created; 0 if the key does not exist.
+        fence: Create revision of the key, whether created by this request or an earlier one; 0 if it does not exist.
         first: True if this request created the key and there was no other key in the queue.
     """
 
@@ -207,8 +207,8 @@ class LeaseInfo:
 
     Attributes:
         id: ID of the lease.
-        remaining: Seconds until it expires, -1 if it does not exist.
-        granted: Its TTL in seconds.
+        remaining: Seconds until the lease expires, or -1 if it does not exist.
+        granted: The granted TTL in seconds.
         keys: The attached keys, if they were requested.
     """
 
@@ -269,7 +269,7 @@ class ServerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """An alarm of a member. `kind` is "NOSPACE" or "CORRUPT"."""
+    """An alarm raised by a member. `kind` is "NOSPACE" or "CORRUPT"."""
 
     member_id: int
     kind: str

@@ -180,7 +180,7 @@ def get(
     keys_only: bool = False,
     count_only: bool = False,
 ) -> Get:
-    """Create a read for a transaction.
+    """Create a read operation for a transaction.
 
     Raises:
         UsageError: If more than one of `prefix`, `from_key` and `range_end` is given, or a number is negative.
@@ -194,7 +194,7 @@ def get(
 def put(
     key: str | bytes, value: str | bytes = b"", *, lease: int = 0, previous: bool = False, keep_lease: bool = False
 ) -> Put:
-    """Create a write. With `keep_lease` the key stays attached to its current lease.
+    """Create a put operation. With `keep_lease`, the key stays attached to its current lease.
 
     Raises:
         UsageError: If the key is empty, or both `lease` and `keep_lease` are given.
@@ -212,7 +212,7 @@ def delete(
     range_end: str | bytes | None = None,
     previous: bool = False,
 ) -> Delete:
-    """Create a deletion.
+    """Create a delete operation.
 
     Raises:
         UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
@@ -254,7 +254,7 @@ class Subject:
 
 
 def value(key: str | bytes) -> Subject:
-    """The value of a key. If the key does not exist, every comparison of its value fails, even ``!=``, as in etcd."""
+    """The value of a key. As in etcd, every comparison fails if the key does not exist, even ``!=``."""
     return Subject(_checked_key(key), Attribute.VALUE)
 
 

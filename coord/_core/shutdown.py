@@ -33,9 +33,9 @@ def at_exit(stage: ExitStage, handler: Callable[[], object]) -> None:
 def shutdown() -> None:
     """Revoke all leases of this process, close the default client and stop embedded servers.
 
-    This runs automatically when the interpreter exits, after the exit handlers that were registered since
-    ``import coord``. Call it before `os._exit` or `os.execv`, which skip exit handlers, or pass it to
-    `atexit.register` to run it before the handler of another library. Existing clients must not be used afterwards.
+    This runs automatically when the interpreter exits, after any exit handlers registered since ``import coord``. Call
+    it before `os._exit` or `os.execv`, which skip exit handlers, or pass it to `atexit.register` to run it before
+    another library's handler. Existing clients must not be used afterwards.
     """
     with ExitStack() as stack:  # runs every handler in LIFO order, even if one fails
         for handler in sorted(_handlers, key=_handlers.__getitem__, reverse=True):

@@ -19,12 +19,12 @@ EXIT_CODE: Final = 128 + signal.SIGTERM
 def exit_on_sigterm() -> None:
     """Make SIGTERM raise `SystemExit`, so that ``with`` blocks exit and locks are released.
 
-    By default SIGTERM kills a Python process immediately, and its locks remain until their leases expire. After this
-    call it raises `SystemExit` with status 143 in the main thread. Under `asyncio.run`, all tasks are cancelled and
-    awaited first. A second SIGTERM does not interrupt the cleanup.
+    By default, SIGTERM kills a Python process immediately, and its locks remain held until their leases expire. After
+    this call, SIGTERM raises `SystemExit` with status 143 in the main thread. Under `asyncio.run`, all tasks are
+    cancelled and awaited first. A second SIGTERM does not interrupt the cleanup.
 
-    Call it at startup. It has no effect outside the main thread, or if SIGTERM already has a handler. `coord.service`
-    and the ``run()`` methods of scheduled jobs call it automatically.
+    Call this function at startup. It has no effect outside the main thread, or if SIGTERM already has a handler.
+    `coord.service` and the ``run()`` methods of scheduled jobs call it automatically.
     """
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _leave)

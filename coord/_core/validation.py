@@ -11,7 +11,7 @@ def check_int(value: object, name: str, *, minimum: int | None = None, maximum: 
     """Return `value` if it is an int within the inclusive bounds.
 
     Raises:
-        UsageError: If it is not.
+        UsageError: If it is not an int or is out of bounds.
     """
     if isinstance(value, bool) or not isinstance(value, int):
         raise UsageError(f"{name} must be an int, got {type(value).__name__}")
@@ -23,7 +23,7 @@ def check_number(value: object, name: str, *, minimum: float | None = None, maxi
     """Return `value` if it is a finite int or float within the inclusive bounds.
 
     Raises:
-        UsageError: If it is not.
+        UsageError: If it is not a finite number or is out of bounds.
     """
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise UsageError(f"{name} must be a number, got {type(value).__name__}")

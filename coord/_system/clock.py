@@ -11,7 +11,7 @@ continuous_time: Callable[[], float]
 """A `partial` is faster than a function, and each lock reads the clock a dozen times."""
 
 LONGEST_WAIT: float
-"""Seconds that a blocking wait may last before its thread looks at the clock and at pending signals."""
+"""Maximum seconds a blocking wait may last before its thread checks the clock and pending signals."""
 
 if sys.platform == "win32":
     continuous_time = time.monotonic
@@ -20,5 +20,5 @@ elif sys.platform == "linux":
     continuous_time = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
     LONGEST_WAIT = 10.0
 else:
-    continuous_time = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # on macOS, time.monotonic() stops in sleep
+    continuous_time = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # time.monotonic() pauses in macOS sleep
     LONGEST_WAIT = 10.0

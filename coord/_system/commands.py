@@ -1,6 +1,6 @@
-"""Other programs that must not outlive this process.
+"""Subprocesses that must not outlive this process.
 
-Linux and macOS start them through `coord._system.launch`, and Windows in a job object.
+They are started through `coord._system.launch` on Linux and macOS, and in a job object on Windows.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if sys.platform == "win32":
     _GRACE_SECONDS = 5.0
 
     class Command:
-        """A running command with all the processes that it starts. They are killed if this process dies."""
+        """A running command and all its descendants. They are killed if this process dies."""
 
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
             self._ending_until = 0.0
@@ -40,13 +40,13 @@ if sys.platform == "win32":
                 self._job = win32.Job(self._process)
 
         def send_signal(self, number: int) -> None:
-            """Kill all processes, unless the signal came from the console, which has sent it to them too."""
+            """Kill all processes, unless the signal came from the console, in which case they received it too."""
             self._ending_until = time.monotonic() + _GRACE_SECONDS
             if self._process is not None and number in (signal.SIGTERM, processes.KILL):
                 self._job.kill(128 + signal.SIGTERM)
 
         def wait(self, seconds: float) -> int | None:
-            """Return the exit code, or None if the command still runs after `seconds`."""
+            """Return the exit code, or None if the command is still running after `seconds`."""
             if self._process is None:
                 return self._failure
             try:
@@ -67,7 +67,7 @@ if sys.platform == "win32":
         return process
 
     def replace_process(command: list[str]) -> int:
-        """Run a command in place of this process and return its exit code. Windows has no exec(), so this one waits."""
+        """Run a command in place of this process. Windows has no exec(), so wait for it and return its exit code."""
         signal.signal(signal.SIGINT, lambda *_: None)
         running = Command(command, os.environ)
         while (code := running.wait(1.0)) is None:
@@ -93,7 +93,7 @@ else:
     from coord._system.launch import replace_process as replace_process
 
     class Command:
-        """A running command with all the processes that it starts. They are killed if this process dies."""
+        """A running command and all its descendants. They are killed if this process dies."""
 
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
             self._pipe: int | None = None
@@ -119,7 +119,7 @@ else:
                 os.write(self._pipe, bytes([number]))
 
         def wait(self, seconds: float) -> int | None:
-            """Return the exit code or 128 plus the fatal signal, or None if the command still runs after `seconds`."""
+            """Return the exit code (128 + N if killed by signal N), or None if still running after `seconds`."""
             try:
                 code = self._process.wait(seconds)
             except subprocess.TimeoutExpired:
@@ -132,7 +132,7 @@ else:
             return 128 - code if code < 0 else code
 
     def _kill_orphans() -> None:
-        """Kill what a killed supervisor left running. Other sessions are spared, because the local server has one."""
+        """Kill the processes left by a killed supervisor. Skip other sessions, such as the local server's."""
         import psutil
 
         killed: set[psutil.Process] = set()

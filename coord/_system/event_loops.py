@@ -1,4 +1,4 @@
-"""What asyncio lacks on Windows: readiness callbacks on its default loop, and signal handlers."""
+"""Fallbacks for what asyncio lacks on Windows: readiness callbacks on the default loop, and signal handlers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 def run(main: Coroutine[Any, Any, T], *, prefer_uvloop: bool = False) -> T:
-    """Like `asyncio.run`, on a loop that has `add_reader`. On Windows such a loop serves at most 512 sockets."""
+    """Like `asyncio.run`, on a loop that has `add_reader`. On Windows, such a loop supports at most 512 sockets."""
     factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     if sys.platform == "win32":
         factory = asyncio.SelectorEventLoop
@@ -46,7 +46,7 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], object]) -
 
 
 def reset_signal_handler(number: signal.Signals) -> None:
-    """Give the signal its default action again."""
+    """Restore the signal's default action."""
     if sys.platform != "win32":
         asyncio.get_running_loop().remove_signal_handler(number)
     signal.signal(number, signal.SIG_DFL)
@@ -75,7 +75,7 @@ def readiness(loop: asyncio.AbstractEventLoop) -> Readiness:
 class ThreadedReadiness:
     """Waits for each socket in a thread.
 
-    A task that reads with `sock_recv` would not do: `asyncio.run` cancels it together with the application's tasks,
+    A task that reads with `sock_recv` would not work: `asyncio.run` cancels it together with the application's tasks,
     which still need the connection to release their locks.
     """
 

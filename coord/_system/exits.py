@@ -1,4 +1,4 @@
-"""Proof that a process has exited. Only Linux provides it here."""
+"""Reliable detection of process exit. Implemented only for Linux."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ _SYS_PIDFD_OPEN = 434
 
 
 def identity(pid: int) -> str | None:
-    """Return a name for a running process that no other process has, on any machine; None if there is none.
+    """Return a globally unique identifier for a running process, or None if none is available.
 
-    The id alone would not do: ids are reused, and repeat in other PID namespaces and on other machines.
+    The PID alone is not enough: PIDs are reused, and are not unique across PID namespaces or machines.
     """
     if sys.platform == "linux":
         try:
@@ -27,7 +27,7 @@ def identity(pid: int) -> str | None:
 def open_process(pid: int, expected: str) -> int | None:
     """Return a descriptor that becomes readable when a process has exited.
 
-    Returns None if its `identity` is not the expected one, or the system cannot watch it.
+    Returns None if the process's `identity` is not the expected one, or the system cannot watch it.
     """
     if sys.platform == "linux":
         import ctypes
@@ -36,7 +36,7 @@ def open_process(pid: int, expected: str) -> int | None:
         descriptor: int = ctypes.CDLL(None).syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
         if descriptor < 0:
             return None
-        if identity(pid) == expected:  # checked after opening, because the id may be reused at any time
+        if identity(pid) == expected:  # checked after opening, because the PID may be reused at any time
             return descriptor
         os.close(descriptor)
     return None

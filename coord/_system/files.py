@@ -13,7 +13,7 @@ from pathlib import Path
 StrPath = str | os.PathLike[str]
 
 IOV_MAX = 1024
-"""The most buffers that `write_at` accepts."""
+"""Maximum number of buffers that `write_at` accepts."""
 
 REPLACES_OPEN_FILES = sys.platform != "win32"
 """Whether a rename can replace a file that is open."""
@@ -43,7 +43,7 @@ def open_private(path: StrPath, flags: int = 0) -> int:
 
 
 def make_private_directory(path: Path) -> None:
-    """Create a directory that only this user can access, and its parents. Does nothing if it exists."""
+    """Create a directory accessible only to this user, and any missing parents. Does nothing if it exists."""
     if sys.platform == "win32":
         path.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
@@ -69,7 +69,7 @@ def is_private(path: Path) -> bool:
 
 
 def copy_permissions(source: Path, target: Path) -> None:
-    """Copy the mode of a file, and its owner if this process may do so."""
+    """Copy a file's mode and, if permitted, its owner."""
     status = source.stat()
     target.chmod(stat.S_IMODE(status.st_mode))
     if sys.platform != "win32" and os.geteuid() == 0:
@@ -77,7 +77,7 @@ def copy_permissions(source: Path, target: Path) -> None:
 
 
 def state_directory(name: str) -> Path:
-    """Return where this user's application `name` keeps its state."""
+    """Return the per-user state directory of the application `name`."""
     import platformdirs
 
     found = platformdirs.user_state_path(name, appauthor=False)
@@ -86,7 +86,7 @@ def state_directory(name: str) -> Path:
 
 @contextlib.contextmanager
 def secret_file(content: bytes) -> Iterator[str]:
-    """Yield the path of a private temporary file. It never reaches the disk where the system allows that."""
+    """Yield the path of a private temporary file, which is kept in memory if the system supports that."""
     if sys.platform == "linux" and hasattr(os, "memfd_create"):  # conda-forge's builds lack it
         with open(os.memfd_create("coord-secret"), "wb") as file:
             file.write(content)
@@ -115,7 +115,7 @@ def read_at(descriptor: int, size: int, position: int) -> bytes:
 
 
 def write_at(descriptor: int, buffers: Sequence[bytes | memoryview], position: int) -> int:
-    """Write with one system call; returns the number of bytes written, which may be less than given."""
+    """Write with one system call and return the number of bytes written. The write may be partial."""
     if sys.platform == "linux":
         return os.pwritev(descriptor, buffers, position)
     else:
@@ -128,7 +128,7 @@ def preallocate(descriptor: int, size: int) -> None:
     if sys.platform == "linux":
         os.posix_fallocate(descriptor, 0, size)
     else:
-        # Extending a file allocates its space on NTFS. APFS copies on write, so no reservation would hold there.
+        # Extending a file allocates its space on NTFS. APFS is copy-on-write, so space cannot be reserved there.
         os.ftruncate(descriptor, size)
 
 
@@ -136,7 +136,7 @@ def preallocate(descriptor: int, size: int) -> None:
 
 
 def sync(descriptor: int) -> None:
-    """Make the content of a file durable."""
+    """Flush a file's contents to stable storage."""
     if sys.platform == "linux":
         os.fdatasync(descriptor)
     elif sys.platform == "darwin":
@@ -151,7 +151,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_directory(path: StrPath) -> None:
-    """Make created, renamed and deleted names durable. Windows has no such call."""
+    """Make file creations, renames and deletions in a directory durable. Windows has no such call."""
     if sys.platform != "win32":
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -163,11 +163,11 @@ def sync_directory(path: StrPath) -> None:
 # --- Locks
 
 _LOCKED_BYTE = 1 << 30
-"""Far beyond the content, because Windows does not let other processes read a locked range."""
+"""An offset far past the end of the file, because Windows does not let other processes read a locked range."""
 
 
 def try_lock(path: StrPath, *, create: bool = True) -> int | None:
-    """Lock a file until `unlock` or the exit of this process; returns its descriptor, or None if it is locked."""
+    """Lock a file until `unlock` or process exit. Return its descriptor, or None if it is already locked."""
     descriptor = open_private(path, os.O_CREAT if create else 0)
     try:
         if sys.platform == "win32":
@@ -184,7 +184,7 @@ def try_lock(path: StrPath, *, create: bool = True) -> int | None:
 
 
 def unlock(descriptor: int) -> None:
-    """Release a lock and close its descriptor. Closing alone would leave the lock to a forked child."""
+    """Release a lock and close its descriptor. After a plain close, a forked child would still hold the lock."""
     try:
         if sys.platform == "win32":
             os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)

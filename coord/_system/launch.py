@@ -3,16 +3,16 @@
 This file runs as a script, in one of three modes:
 
     launch.py exec PARENT COMMAND…   is replaced by the command, which the kernel kills when the parent dies
-    launch.py run  PARENT COMMAND…   supervises the command, and also ends the processes that the command has started
-    launch.py poll PIPE COMMAND…     like `run`, without Linux's facilities
+    launch.py run  PARENT COMMAND…   supervises the command, and also terminates the processes that it started
+    launch.py poll PIPE COMMAND…     like `run`, without Linux-specific features
 
-`coord lock NAME -- COMMAND` uses `run`. It is not enough to send a signal to the command: `sh -c 'work; more'` is ended
-by SIGTERM immediately, but `work` would continue while the next owner has the lock. A new process group would break
-Ctrl-C, Ctrl-Z and `| less` in a terminal. So the command stays in the process group of its parent, and this process is
-its "subreaper": the kernel makes it the parent of all orphaned descendants, so that it finds them in /proc.
+`coord lock NAME -- COMMAND` uses `run`. Signalling only the command is not enough: `sh -c 'work; more'` exits
+immediately on SIGTERM, but `work` would keep running while the next owner holds the lock. A new process group would
+break Ctrl-C, Ctrl-Z and `| less` in a terminal. So the command stays in its parent's process group, and this process
+becomes a "subreaper": the kernel reparents all orphaned descendants to it, so it can find them in /proc.
 
-If `COORD_SUPERVISED_LEASE` is a lease id and the path of a server's socket, `run` revokes that lease after it has
-killed all processes, so that the lock of a `coord lock` that has died is released.
+If `COORD_SUPERVISED_LEASE` contains a lease ID and a server's socket path, `run` revokes that lease after killing all
+processes. This releases the lock of a `coord lock` process that has died.
 """
 
 from __future__ import annotations
@@ -33,32 +33,32 @@ assert sys.platform != "win32"
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 KILL_ALL = signal.SIGUSR1
-"""Makes `run` kill all its descendants. It is sent by the parent, or by the kernel when the parent dies."""
+"""The signal that makes `run` kill all its descendants. Sent by the parent, or by the kernel when the parent dies."""
 
 GRACE_SECONDS = 5.0
-"""How long the other processes may take to end after the command itself, before they are killed.
+"""How long the remaining processes get to exit after the command has exited, before they are killed.
 
-A command that is still running so long after a Ctrl-C has handled it, and will end for another reason.
+A command that is still running this long after Ctrl-C is assumed to have handled it, so a later exit is unrelated.
 """
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _HANDLED = {*FORWARDED, KILL_ALL, signal.SIGCHLD}
-_DUPLICATE_SECONDS = 1.0  # in which the same signal from two senders counts as one
+_DUPLICATE_SECONDS = 1.0  # window in which the same signal from two senders counts once
 _POLL_SECONDS = 0.1
 
 
 def exec_command(parent: int, command: list[str]) -> int:
-    """Replace this process by `command`, which is killed when the process `parent` dies; see `replace_process`."""
+    """Replace this process with `command`, which is killed when the process `parent` dies; see `replace_process`."""
     _signal_on_death(parent, signal.SIGKILL)
     return replace_process(command)
 
 
 def replace_process(command: list[str]) -> int:
-    """Replace this process by `command`.
+    """Replace this process with `command`.
 
     Returns:
-        Only if the command cannot be started: the exit code that a shell returns in this case.
+        The exit code that a shell would report. Returns only if the command cannot be started.
     """
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # ignored by Python; the command must not inherit that
         signal.signal(number, signal.SIG_DFL)
@@ -71,30 +71,30 @@ def replace_process(command: list[str]) -> int:
 
 
 class Supervisor(abc.ABC):
-    """Runs a command. Forwards signals to all its descendants, and ends those that are left after a signal."""
+    """Runs a command, forwards signals to all its descendants, and terminates any that remain after a signal."""
 
     def __init__(self) -> None:
         self._command = 0
         self._code: int | None = None
-        self._ending_until = 0.0  # if the command ends before this time, the reason is a signal
-        self._terminated: set[int] = set()  # have got SIGTERM; a second one could interrupt their clean-up
-        self._received: dict[int, float] = {}  # when the whole process group got a signal
+        self._ending_until = 0.0  # an exit before this time is attributed to a signal
+        self._terminated: set[int] = set()  # already sent SIGTERM; a second one could interrupt their cleanup
+        self._received: dict[int, float] = {}  # when the whole process group received each signal
 
     @abc.abstractmethod
     def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
-        """Wait for a signal; returns its number and whether the parent sent it."""
+        """Wait for a signal. Return its number and whether the parent sent it."""
 
     @abc.abstractmethod
     def _descendants(self) -> list[int]:
         """Return all descendants, parents first: a shell that outlives its child would start the next command."""
 
     def _after_kill(self) -> None:  # noqa: B027  # optional
-        """Called when the parent has died or has asked to kill all processes, and that was done."""
+        """Called after all processes have been killed because the parent died or requested it."""
 
     def run(self) -> int:
-        """Wait for the end of the command and return its exit code, or 128 plus the signal that ended it.
+        """Wait for the command to exit and return its exit code, or 128 + N if it was killed by signal N.
 
-        Background processes that it leaves are ended if it was ended by a signal. Otherwise they continue.
+        If a signal stopped the command, its background processes are terminated. Otherwise they keep running.
         """
         while self._code is None:
             self._handle_next(None)
@@ -118,7 +118,7 @@ class Supervisor(abc.ABC):
         self._ending_until = max(self._ending_until, ending_until)
         below = self._descendants()
         if not from_parent:
-            # Sent to the whole process group by the terminal or systemd, so the command and the parent have got it too.
+            # The terminal or systemd signalled the whole process group, including the command and the parent.
             self._received[number] = now
         elif now - self._received.get(number, -_DUPLICATE_SECONDS) >= _DUPLICATE_SECONDS:
             for process in below:
@@ -139,7 +139,7 @@ class Supervisor(abc.ABC):
             self._handle_next(_POLL_SECONDS)
 
     def _kill_all(self) -> None:
-        """Kill all descendants, including those that are started at the same time."""
+        """Kill all descendants, including any that are started concurrently."""
         refused: set[int] = set()
         while left := [process for process in self._descendants() if process not in refused]:
             refused.update(process for process in left if not _send(process, signal.SIGKILL))
@@ -147,7 +147,7 @@ class Supervisor(abc.ABC):
             self._reap()
 
     def _reap(self) -> None:
-        """Collect the exit codes of ended children. Orphaned descendants are among them."""
+        """Reap exited children, including orphaned descendants."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._command:
@@ -202,9 +202,10 @@ if sys.platform == "linux":
 
 
 class PollingSupervisor(Supervisor):
-    """Looks for new descendants ten times a second. A process that is orphaned before it was seen escapes.
+    """Polls for new descendants ten times a second. A process that is orphaned before it is seen escapes.
 
-    macOS does not tell who sent a signal, so the parent writes its signals to a pipe, which also closes when it dies.
+    macOS does not report a signal's sender, so the parent writes its signals to a pipe. The pipe closes when the parent
+    dies.
     """
 
     def __init__(self, pipe: int, command: list[str]) -> None:
@@ -252,7 +253,7 @@ def _send(process: int, number: int) -> bool:
     except ProcessLookupError:
         pass
     except PermissionError:
-        sys.stderr.write(f"coord: process {process} belongs to another user and cannot be ended\n")
+        sys.stderr.write(f"coord: process {process} belongs to another user and cannot be killed\n")
         return False
     return True
 
@@ -275,12 +276,12 @@ def _signal_on_death(parent: int, number: int) -> None:
         _prctl(_PR_SET_PDEATHSIG, number)
     else:
         _start_watchdog(parent, number)
-    if os.getppid() != parent:  # it died before prctl, so the kernel will not send the signal
+    if os.getppid() != parent:  # the parent died before prctl, so the kernel will not send the signal
         os.kill(os.getpid(), number)
 
 
 def _start_watchdog(parent: int, number: int) -> None:
-    """Fork a process that sends the signal to this one when `parent` has exited."""
+    """Fork a helper that sends the signal to this process when `parent` exits."""
     watched = os.getpid()
     if os.fork():
         return

@@ -1,4 +1,4 @@
-"""The sockets on which processes accept connections, and machine-wide claims."""
+"""Discovery of listening sockets, and machine-wide name claims."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Listener(NamedTuple):
     Attributes:
         address: Host and port; None for a Unix socket.
         blocking: Whether it is known to be in blocking mode.
-        identity: The same in every process that shares the socket.
+        identity: An identifier that is the same in every process that shares the socket.
     """
 
     address: tuple[str, int] | None
@@ -35,7 +35,7 @@ if sys.platform == "linux":
             try:  # SOCK_NONBLOCK: otherwise Python changes the mode of borrowed sockets after `setdefaulttimeout`
                 each = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
             except OSError:
-                continue  # not a socket, or closed meanwhile
+                continue  # not a socket, or closed in the meantime
             with suppress(OSError):
                 if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                     address = None if each.family == socket.AF_UNIX else _address(each.getsockname())
@@ -44,7 +44,7 @@ if sys.platform == "linux":
         return found
 
     def identities(pid: int) -> set[str]:
-        """Return a set that includes the identities of a process's listening sockets; empty for another user's."""
+        """Return a superset of the identities of a process's listening sockets; empty for other users' processes."""
         return set(_open_files(pid).values())
 
     def _open_files(pid: int) -> dict[int, str]:
@@ -52,7 +52,7 @@ if sys.platform == "linux":
         directory = "/proc/self/fd" if pid == os.getpid() else f"/proc/{pid}/fd"
         with suppress(OSError):
             for descriptor in os.listdir(directory):
-                with suppress(OSError):  # closed meanwhile
+                with suppress(OSError):  # closed in the meantime
                     found[int(descriptor)] = os.readlink(f"{directory}/{descriptor}")
         return found
 
@@ -70,11 +70,11 @@ else:
             return _listeners_of(os.getpid())
 
     def identities(pid: int) -> set[str]:
-        """Return a set that includes the identities of a process's listening sockets; empty for another user's."""
+        """Return a superset of the identities of a process's listening sockets; empty for other users' processes."""
         return {each.identity for each in _listeners_of(pid)}
 
     def _lasting_listeners(pid: int) -> list[Listener]:
-        """Look twice, because `socket.socketpair` listens for a moment on Windows."""
+        """Check twice, because `socket.socketpair` listens briefly on Windows."""
         first = _listeners_of(pid)
         if first:
             time.sleep(0.02)
@@ -90,7 +90,7 @@ else:
                 if each.status == psutil.CONN_LISTEN and each.laddr[1] not in local_sockets.own_ports:
                     blocking = pid == os.getpid() and _is_blocking(each.fd)
                     found.append(Listener(_address(each.laddr), blocking, str(each.laddr)))
-            if sys.platform != "win32":  # macOS does not tell whether a Unix socket listens, only that it is bound
+            if sys.platform != "win32":  # macOS reports only that a Unix socket is bound, not whether it is listening
                 found += [
                     Listener(None, False, str(each.laddr)) for each in process.net_connections("unix") if each.laddr
                 ]
@@ -98,7 +98,7 @@ else:
 
     def _is_blocking(descriptor: int) -> bool:
         if sys.platform != "win32":
-            with suppress(OSError):  # closed meanwhile
+            with suppress(OSError):  # closed in the meantime
                 return os.get_blocking(descriptor)
         return False
 
@@ -108,9 +108,10 @@ def _address(name: tuple[str, int]) -> tuple[str, int]:
 
 
 def claim(name: str) -> int | None:
-    """Claim a name on this machine until the returned descriptor is closed; None if it is taken.
+    """Claim a name on this machine until the returned descriptor is closed. Return None if it is taken.
 
-    On Linux it is an abstract socket, which belongs to the network namespace as ports do. Elsewhere it is a file lock.
+    On Linux the claim is an abstract socket, which is scoped to the network namespace like a port. Elsewhere it is a
+    file lock.
     """
     if sys.platform == "linux":
         with socket.socket(socket.AF_UNIX) as bound:

@@ -1,9 +1,9 @@
-"""Sockets whose address is a path: Unix sockets, and their equivalent on Windows, where Python has none.
+"""Sockets addressed by path: Unix sockets, and an emulation for Windows, where Python does not support them.
 
 On Windows the listener binds a loopback port exclusively. It writes the port and two random secrets to a file at the
 path, which only its user can read, and locks the file while it listens. A client sends the first secret and expects the
-second before it sends anything else. So another user can neither connect, nor pose as the server after taking over its
-port: the secrets are new for each listener, and the second is revealed only in exchange for the first.
+second before it sends anything else. Another user can therefore neither connect nor impersonate the server after taking
+over its port: each listener generates new secrets, and reveals the second only in exchange for the first.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _HANDSHAKE_SECONDS = 5.0
 _LOOPBACK = "127.0.0.1"
 
 own_ports: dict[int, dict[int, int]] = {}
-"""The ports that stand in for Unix sockets of this process, each with its clients' process IDs by their ports."""
+"""For each port that emulates a Unix socket in this process, a map from client port to client PID."""
 
 
 class LoopbackSocket(socket.socket):
@@ -53,7 +53,7 @@ class LoopbackSocket(socket.socket):
     def bind(self, path: Any, /) -> None:
         sockets.prepare_to_listen(self)
         super().bind((_LOOPBACK, 0))
-        self.listen()  # a connection that comes earlier would take Windows half a second to retry
+        self.listen()  # listen first: Windows takes half a second to retry a refused connection
         self.secrets = os.urandom(_SECRET_BYTES), os.urandom(_SECRET_BYTES)
         os.close(files.open_private(path, os.O_CREAT | os.O_EXCL))
         self._file = files.try_lock(path)
@@ -89,7 +89,7 @@ def _look_up(path: str) -> tuple[tuple[str, int], bytes, bytes]:
         content = file.read(256)
     if not files.is_private(Path(path)):
         raise PermissionError(errno.EACCES, "The socket file is accessible to other users", path)
-    # Windows takes two seconds to refuse a connection, so the lock tells whether anything listens.
+    # Windows takes two seconds to refuse a connection, so use the lock to check for a listener.
     if not content.startswith(_MAGIC) or not files.is_locked(path):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
     rest, size = content.removeprefix(_MAGIC), _SECRET_BYTES
@@ -135,15 +135,15 @@ async def connect(made: socket.socket, address: Any) -> None:
 
 
 def needs_admission(listening: socket.socket) -> bool:
-    """Whether `admit` has anything to do."""
+    """Whether accepted connections must be authenticated with `admit`."""
     return isinstance(listening, LoopbackSocket)
 
 
 async def admit(listening: socket.socket, accepted: socket.socket) -> None:
-    """Authenticate a connection that any kind of socket has accepted.
+    """Authenticate a connection accepted on any kind of socket.
 
     Raises:
-        OSError: If the client may not use it.
+        OSError: If the client is not authorized.
     """
     if isinstance(listening, LoopbackSocket):
         theirs, ours = listening.secrets
@@ -180,22 +180,22 @@ def is_socket_file(path: str) -> bool:
         if not stat.S_ISREG(status.st_mode):
             return False
         with open(files.open_private(path), "rb") as file:
-            return _MAGIC.startswith(file.read(len(_MAGIC)))  # it is empty if its listener died while binding
+            return _MAGIC.startswith(file.read(len(_MAGIC)))  # the file is empty if its listener died while binding
     else:
         return stat.S_ISSOCK(status.st_mode)
 
 
 def temporary_directory(prefix: str) -> str:
-    """Create a private directory whose path leaves room for the names of sockets."""
+    """Create a private directory whose path is short enough for the sockets in it."""
     import tempfile
 
     default = tempfile.gettempdir()
-    too_long = NATIVE and len(os.fsencode(default)) > PATH_MAX - 37  # as under some build tools
+    too_long = NATIVE and len(os.fsencode(default)) > PATH_MAX - 37  # happens with some build tools
     return tempfile.mkdtemp(prefix=prefix, dir="/tmp" if too_long else default)
 
 
 def bind_unnamed() -> tuple[socket.socket, str]:
-    """Bind a socket that needs no file; returns it with its gRPC target. Any local process can connect to it."""
+    """Bind a socket that needs no file, and return it with its gRPC target. Any local process can connect."""
     if sys.platform == "linux":
         name, bound = f"coord-{os.urandom(8).hex()}", new_socket()
         bound.bind(f"\0{name}")

@@ -1,4 +1,4 @@
-"""Which process is at the other end of a connection on this machine."""
+"""Identifies the process at the other end of a local connection."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _SOL_LOCAL, _LOCAL_PEERPID = 0, 2
 
 
 def peer_pid(connected: socket.socket) -> int:
-    """Return the id of the peer's process, or 0 if it is unknown.
+    """Return the peer's PID, or 0 if it is unknown.
 
-    Over TCP, Linux finds only children of this process, and macOS only this process and its children.
+    Over TCP, only children of this process are found on Linux, and only this process and its children on macOS.
     """
     try:
         if isinstance(connected, LoopbackSocket):
-            return 0  # only clients introduce themselves
+            return 0  # only clients send their PID
         if connected.family != FAMILY:
             theirs, ours = connected.getpeername()[:2], connected.getsockname()[:2]
             clients = own_ports.get(ours[1]) if ours[0] == "127.0.0.1" else None
@@ -67,7 +67,7 @@ else:
             owners = (each.pid for each in psutil.net_connections("tcp") if (each.laddr, each.raddr) == (local, remote))
             return next(owners, 0) or 0
         else:
-            for process in (psutil.Process(), *psutil.Process().children()):  # the whole table is only for root
+            for process in (psutil.Process(), *psutil.Process().children()):  # only root can read the whole table
                 with suppress(psutil.Error):
                     if any((each.laddr, each.raddr) == (local, remote) for each in process.net_connections("tcp")):
                         return process.pid

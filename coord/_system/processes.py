@@ -1,4 +1,4 @@
-"""This process: its signals, forks and resources, and daemons that it starts."""
+"""Process utilities: signals, forks, resource usage and starting daemons."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 if sys.platform == "win32":
     HANGUP = signal.SIGBREAK  # the console was closed, or Ctrl-Break was pressed
-    KILL = signal.SIGABRT  # a stand-in, which only `coord._system.commands` interprets
+    KILL = signal.SIGABRT  # a placeholder that only `coord._system.commands` interprets
 else:
     HANGUP = signal.SIGHUP
     KILL = signal.SIGKILL
 
 
 def signal_main_thread(number: int) -> None:
-    """Send a signal to the main thread, which would not notice one that another thread gets while it is blocked."""
+    """Signal the main thread directly. While blocked, it would miss a signal delivered to another thread."""
     if sys.platform == "win32":
         signal.raise_signal(number)
     else:
@@ -30,14 +30,14 @@ def signal_main_thread(number: int) -> None:
 
 
 def exit_by_signal(number: int) -> None:
-    """End this process by a signal. Returns on Windows and in the first process of a container, which cannot."""
+    """Kill this process with a signal. Returns on Windows and as PID 1 of a container, where that is impossible."""
     if sys.platform != "win32" and os.getpid() != 1:
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
 
 
 def terminate(pid: int) -> None:
-    """Send SIGTERM to a process, if it still runs. Windows kills it instead."""
+    """Send SIGTERM to a process if it is still running. On Windows, kill it instead."""
     try:
         os.kill(pid, signal.SIGTERM)
     except OSError as error:
@@ -56,7 +56,7 @@ def kill_tree(pid: int) -> None:
 
 
 def resume(pid: int) -> None:
-    """Continue a process if it was stopped by a signal."""
+    """Resume a process that was stopped by a signal."""
     if sys.platform != "win32":
         os.kill(pid, signal.SIGCONT)
 
@@ -103,7 +103,7 @@ def standard_library_path() -> list[str]:
 
 
 def user_name() -> str:
-    """Return the name of this process's user, or the user id if it has none, as in some containers."""
+    """Return the current user's name, or the user ID if there is no name, as in some containers."""
     import getpass
 
     try:
@@ -116,7 +116,7 @@ def user_name() -> str:
 
 
 def raise_file_limit() -> None:
-    """Raise the soft limit of open files as far as allowed."""
+    """Raise the soft limit on open files as far as allowed."""
     if sys.platform != "win32":
         import resource
 
@@ -128,7 +128,7 @@ def raise_file_limit() -> None:
 
 
 def resource_usage() -> dict[str, float]:
-    """Return the memory and descriptors of this process, by the names of Prometheus' client libraries."""
+    """Return this process's memory and descriptor usage, under the metric names of the Prometheus clients."""
     import psutil
 
     process = psutil.Process()

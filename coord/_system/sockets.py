@@ -18,16 +18,16 @@ class HasFileno(Protocol):
 
 
 class Poll(Protocol):
-    """The part of `select.poll` that exists everywhere."""
+    """The portable subset of `select.poll`."""
 
     def register(self, source: HasFileno, event: int, /) -> None: ...
 
     def poll(self, milliseconds: float, /) -> object:
-        """Wait for an event; the result is true if there is one."""
+        """Wait for an event. The result is truthy if one occurred."""
 
 
 SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
-"""Without it, a broken connection kills a program that has reset SIGPIPE, as command line tools do."""
+"""Without this flag, a broken connection kills a program that has reset SIGPIPE, as command-line tools do."""
 
 READABLE, WRITABLE = 0x1, 0x4  # POLLIN and POLLOUT
 
@@ -69,7 +69,7 @@ def new_poll() -> Poll:
 
 
 def hangup_check(connected: socket.socket) -> Callable[[], object]:
-    """Return a function that tells, without reading, whether the peer has closed a non-blocking socket."""
+    """Return a function that checks, without reading, whether the peer has closed a non-blocking socket."""
     if sys.platform == "linux":
         hangups = select.poll()
         hangups.register(connected, getattr(select, "POLLRDHUP", 0))  # gevent's select module may lack it
@@ -86,13 +86,13 @@ def _is_at_end(connected: socket.socket) -> bool:
 
 
 def limit_retransmission(tcp: socket.socket, seconds: float) -> None:
-    """Break the connection if sent data stays unacknowledged for that long. Only Linux can."""
+    """Drop the connection if sent data stays unacknowledged for this long. Linux only."""
     if sys.platform == "linux":
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
 
 
 def prepare_to_listen(tcp: socket.socket) -> None:
-    """Let the socket bind a port that was just in use, but not share it with another listener."""
+    """Let the socket bind a recently used port, but not share it with another listener."""
     if sys.platform == "win32":
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)  # SO_REUSEADDR would allow hijacking
     else:
@@ -100,7 +100,7 @@ def prepare_to_listen(tcp: socket.socket) -> None:
 
 
 def describe(error: OSError) -> str:
-    """Return the system's text for a network error, which asyncio replaces with its own."""
+    """Return the system's message for a network error, since asyncio replaces it with its own."""
     if sys.platform == "win32":
         known: dict[type, str] = {
             ConnectionRefusedError: "Connection refused",
@@ -108,6 +108,6 @@ def describe(error: OSError) -> str:
         }
         return known.get(type(error)) or error.strerror or str(error)
     else:
-        # Failed name lookups have negative numbers on Linux, and positive ones on macOS.
+        # Name lookup errors have negative codes on Linux and positive ones on macOS.
         is_system_error = error.errno and error.errno > 0 and not isinstance(error, socket.gaierror)
         return os.strerror(error.errno or 0) if is_system_error else error.strerror or str(error)

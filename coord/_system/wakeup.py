@@ -66,4 +66,4 @@ else:
         """The C type, which gevent does not bind to a thread."""
 
         def __del__(self) -> None:
-            self.close()  # without a warning: the collector may get here before the owner's finalizer
+            self.close()  # no warning: the garbage collector may run this before the owner's finalizer

@@ -33,7 +33,7 @@ _CURRENT_PROCESS_TOKEN = c_void_p(-4)
 _TOKEN_USER = 1
 _OWNER_AND_DACL = 0x1 | 0x4
 _PRIVILEGED = ("S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4")
-"""SYSTEM and the administrators, who correspond to root, and the two placeholders for a file's owner."""
+"""SYSTEM and Administrators (the equivalent of root), and the two placeholders for a file's owner."""
 
 
 class _SecurityAttributes(ctypes.Structure):
@@ -86,14 +86,14 @@ def is_private(path: str) -> bool:
     # O:owner D:flags(type;flags;rights;object;inherited object;trustee)...
     found = re.fullmatch(r"O:(.+?)D:[PAIR]*(\(.+\))", _take_string(text))
     if found is None:
-        return False  # without a list, as on FAT, everyone has access
+        return False  # without an ACL, as on FAT, everyone has access
     entries = [entry.split(";") for entry in found[2][1:-1].split(")(")]
     trustees = [found[1], *(entry[5] for entry in entries if entry[0] != "D")]
     return all(_expand_alias(each) in (_current_user(), *_PRIVILEGED) for each in trustees)
 
 
 def make_private_directory(path: str) -> None:
-    """Like ``os.mkdir(path, 0o700)``, whose mode Windows builds before Python 3.12.4 ignore."""
+    """Like ``os.mkdir(path, 0o700)``. Before Python 3.12.4, the mode is ignored on Windows."""
     _check(_kernel32.CreateDirectoryW(path, byref(_private_attributes())), path)
 
 
@@ -149,7 +149,7 @@ class Job:
     """A process and all its descendants. Windows kills them if this process exits before calling `release`."""
 
     def __init__(self, suspended: Any) -> None:
-        """Take a `subprocess.Popen` that was started with `CREATE_SUSPENDED`, and resume it."""
+        """Adopt a `subprocess.Popen` that was started with `CREATE_SUSPENDED`, and resume it."""
         process = c_void_p(int(suspended._handle))
         self._handle = c_void_p(_kernel32.CreateJobObjectW(None, None))
         try:
@@ -172,7 +172,7 @@ class Job:
         _check(_kernel32.TerminateJobObject(self._handle, code))
 
     def release(self) -> None:
-        """Let the remaining processes outlive this one."""
+        """Let the remaining processes outlive this process."""
         self._set_flags(0)
         _kernel32.CloseHandle(self._handle)
 

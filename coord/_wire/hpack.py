@@ -205,7 +205,7 @@ class Decoder(Generic[T]):
         self._evict()
 
     def _evict(self) -> None:
-        """Remove the oldest entries until the table is small enough. Call it after every change of the table."""
+        """Evict the oldest entries until the table fits its limit. Call this after every change to the table."""
         self._cache.clear()
         while self._table_bytes > self._table_max:
             name, value = self._table.pop()

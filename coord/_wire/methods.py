@@ -55,7 +55,7 @@ METHODS: dict[str, Method] = {}
 def _method(
     service: str, name: str, pb: Any, request: str, response: str | None = None, kind: Kind = Kind.UNARY
 ) -> Method:
-    """Add a method to `METHODS`. Its messages are called <request>Request and <response or request>Response."""
+    """Add a method to `METHODS`. Its messages are named <request>Request and <response or request>Response."""
     method = Method(
         f"/{service}/{name}",
         getattr(pb, f"{request}Request"),

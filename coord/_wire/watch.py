@@ -28,7 +28,7 @@ class WatchSpec:
         deletes: Deliver deletions.
         previous: Include the previous value in each event.
         progress: Also deliver batches without events, which report the current revision.
-        newest: The most recently modified key in the read that this watcher follows, if any.
+        newest: The most recently modified key in the read that precedes this watcher, if any.
         capacity: Bytes that may be buffered for the reader.
     """
 

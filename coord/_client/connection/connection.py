@@ -36,12 +36,12 @@ from coord.errors import ClosedError, UsageError
 T = TypeVar("T")
 
 CONNECT_SHARE: Final = 1 / 3
-"""Share of a call's remaining time for connecting to one of several endpoints. Nothing has been sent at that point, so
-even writes can fail over."""
+"""Fraction of a call's remaining time allowed for connecting to one of several endpoints. Nothing has been sent at that
+point, so even writes can fail over."""
 
 READ_SHARE: Final = 1 / 2
-"""Share for the response to a read. A write waits for its full deadline, because giving up earlier would needlessly
-leave its outcome unknown."""
+"""Fraction of the remaining time allowed for a read's response. A write waits until its deadline, because giving up
+earlier would needlessly leave its outcome unknown."""
 
 
 def _parse(method: Method, answer: bytes | Status) -> Any:
@@ -230,7 +230,7 @@ class AsyncConnection(_AsyncOwner):
         """Send the request once and return the response message.
 
         Raises:
-            Broken: If there is none.
+            Broken: If no response message arrived.
         """
         core, call = self.core, attempts.call
         pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
@@ -282,7 +282,7 @@ class AsyncConnection(_AsyncOwner):
         """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Broken: If it does not.
+            Broken: If the server does not respond.
         """
         until = self.core.until(attempts, CONNECT_SHARE)
         if not await pool.connect(until):
@@ -312,7 +312,7 @@ class AsyncConnection(_AsyncOwner):
         return _parse(method, answer)
 
     async def _token(self, pool: AsyncPool, attempts: Attempts) -> Metadata:
-        """Return the user's token, after fetching it if necessary. Concurrent callers share one login."""
+        """Return the user's token, fetching it if necessary. Concurrent callers share one login."""
         login = self.core.login
         if login.needed(now()):
             left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
@@ -327,7 +327,7 @@ class AsyncConnection(_AsyncOwner):
         return login.metadata
 
     async def _login(self, pool: AsyncPool, until: float | None) -> None:
-        """Fetch a token, or find out that authentication is disabled.
+        """Fetch a token, or detect that authentication is disabled.
 
         Raises:
             Broken: If another attempt may succeed. The call itself was not sent.

@@ -26,7 +26,7 @@ class _Rest:
 
 
 class Endpoints:
-    """The known endpoints, and which one to use. Thread-safe, and a signal handler may interrupt it.
+    """The known endpoints, and which one to use. Thread-safe and signal-safe.
 
     The first choice is random, to spread clients across the members. A client then sticks to its endpoint as long as it
     responds, because connections are expensive and a member that just responded knows the latest revision. A failed
@@ -42,7 +42,7 @@ class Endpoints:
         self.current: Endpoint | None = None
         self._rng = rng
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
-        self._lock = threading.RLock()  # reentrant: a signal handler may make a call while its thread holds it
+        self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
 
     def choose(self, now: float, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Choose the endpoint for the next attempt.

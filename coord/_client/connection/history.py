@@ -17,7 +17,7 @@ from coord._core import clock
 from coord.errors import HistoryLost
 
 Mark = tuple[int, int, int]
-"""How many times the history was lost, and the revision and the term that are known since then."""
+"""The number of history losses so far, and the latest revision and term seen since the last one."""
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ class Login:
         user: User name; None for no authentication.
         password: The user's password, or its source.
         last_password: The most recently accepted password.
-        metadata: What to send with each request; empty if there is no token.
+        metadata: Metadata to send with each request; empty if there is no token.
         generation: Number of logins so far. A rejected call reports the generation of the token it used.
     """
 

@@ -56,10 +56,10 @@ class Attempts:
         started: The call's start time.
         login_generation: Identifies the token that the current attempt uses.
         count: Number of failed attempts.
-        unanswered: How many of them may have been applied.
-        logins: How many of them were rejected for their token.
+        unanswered: Number of failed attempts that may have been applied.
+        logins: Number of attempts rejected because of an invalid token.
         delay: The last pause between two rounds of attempts, without jitter.
-        avoid: Endpoints that failed in this round, and should be tried last.
+        avoid: Endpoints that failed in this round and should be tried last.
     """
 
     call: Call[Any]
@@ -110,7 +110,7 @@ class Attempts:
         return self.call.write and failure.sent and wire_status.row(failure.status).open
 
     def give_up(self, failure: Broken, now: float) -> NoReturn:
-        """End the call with this failure.
+        """Fail the call with this failure.
 
         Raises:
             RequestError: Always. It has a cause unless the server rejected the request.

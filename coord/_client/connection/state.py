@@ -45,7 +45,7 @@ class Core:
         self.reset()
 
     def reset(self) -> None:
-        """Start afresh. A forked child must do so, since another thread of the parent may have held a lock."""
+        """Reset the state. A forked child must do so, since another thread of the parent may have held a lock."""
         self.login = Login(self.settings.user, self.settings.password)
         self.endpoints = Endpoints(self.settings.endpoints, random.Random())
         self.generation = fork.generation  # set last: this publishes the state to other threads
@@ -57,7 +57,7 @@ class Core:
 
     @property
     def forgotten(self) -> bool:
-        """Whether it was created in this process and is still open."""
+        """Whether the connection was created in this process and is still open."""
         return not self.closed and self.generation == fork.generation
 
     # --- before an attempt
@@ -79,7 +79,7 @@ class Core:
         return Attempts(call, deadline, once, pinned is not None, endpoint, self.history.mark, started)
 
     def until(self, attempts: Attempts, share: float) -> float | None:
-        """Return the deadline for a step that may take this share of the time left while there are other endpoints.
+        """Return the deadline for a step, limited to this fraction of the remaining time if there are other endpoints.
 
         Otherwise one hung server would consume the whole timeout.
         """
@@ -106,7 +106,7 @@ class Core:
         """Check the header of a response.
 
         Raises:
-            HistoryLost: If it comes from another cluster, or from an older state than one seen before.
+            HistoryLost: If the response is from another cluster, or from an older state than one seen before.
         """
         if attempts.pinned and attempts.endpoint not in self.endpoints.all:
             return  # Otherwise a status request to a server of another cluster would invalidate every lock in this one.

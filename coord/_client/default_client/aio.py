@@ -43,7 +43,7 @@ def default_client() -> AsyncClient:
 
     Raises:
         RuntimeError: If no event loop is running.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        NotConfigured: If no endpoint is given and the local server is not allowed.
         ForkedError: If the client would connect to a server that is embedded in the parent process.
     """
     loop = _running_loop()
@@ -59,7 +59,7 @@ def default_client() -> AsyncClient:
 
 
 def discard_ended_loops() -> None:
-    """Discard the clients of closed loops. Each refers to its loop, so they would never be garbage-collected.
+    """Discard the clients of closed loops. Each references its loop, so they would never be garbage-collected.
 
     Their leases are revoked, unless a guard is still in use.
     """
@@ -102,7 +102,7 @@ def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
 async def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> AsyncIterator[AsyncClient]:
     """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
 
-    Unlike `connect`, it takes all other settings from `configure` or the current default client.
+    Unlike `connect`, this takes all other settings from `configure` or the current default client.
 
     Raises:
         UsageError: If a default client for another server or namespace is already in use.

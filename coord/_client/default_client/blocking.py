@@ -50,15 +50,15 @@ def configure(
 ) -> None:
     """Configure the default clients of `coord` and `coord.aio`, in this process and its children.
 
-    Call it at startup, before the first operation. It takes the same arguments as `Client`. Omitted arguments keep
+    Call this at startup, before the first operation. It takes the same arguments as `Client`. Omitted arguments keep
     their values from earlier calls or the environment, except that credentials are dropped if the server changes:
 
     ```python
     coord.configure("http://10.0.0.1:2379", namespace="/shop/")
     ```
 
-    It sets ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE`` for child processes. Credentials are passed only to forked
-    children and to workers of `multiprocessing`.
+    This also sets ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE`` for child processes. Credentials are passed only to
+    forked children and `multiprocessing` workers.
 
     Raises:
         UsageError: If an argument is malformed, or a default client with other settings is in use.
@@ -106,7 +106,7 @@ def default_client() -> Client:
     environment, and closed when the interpreter exits. A forked child uses the same settings and its own connections.
 
     Raises:
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        NotConfigured: If no endpoint is given and the local server is not allowed.
     """
     global _in_use
     with _lock:
@@ -180,7 +180,7 @@ def use_as_default(client: Client) -> AbstractContextManager[Client]:
 def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> Iterator[Client]:
     """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
 
-    Unlike `connect`, it takes all other settings from `configure` or the current default client.
+    Unlike `connect`, this takes all other settings from `configure` or the current default client.
 
     Raises:
         UsageError: If a default client for another server or namespace is already in use.

@@ -1,8 +1,8 @@
 """Passes the settings of the default client to child processes that are not forked.
 
-Every child inherits the server and the namespace through ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE``. Credentials never
-enter the environment, which unrelated programs inherit too. Workers of `multiprocessing` receive all settings through
-the pipe that starts them. That also reaches the children of a fork server, whose environment may be out of date.
+Every child inherits the server and the namespace through ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE``. Credentials are
+never put in the environment, which unrelated programs inherit too. `multiprocessing` workers receive all settings
+through their startup pipe. This also works for the children of a fork server, whose environment may be out of date.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def export(url: str | None, namespace: bytes | None) -> None:
     """Set the variables. None restores the original value. The URL must not contain a password."""
     _set("COORD_NAMESPACE", None if namespace is None else os.fsdecode(namespace))
     _set("COORD_ENDPOINTS", None)
-    # The original value may contain credentials, or select etcdctl's.
+    # The original value may contain credentials, or cause etcdctl's credentials to be used.
     if url is not None and not same_server(url, endpoints_from_environment()):
         _set("COORD_ENDPOINTS", url)
 

@@ -1,4 +1,4 @@
-"""Recipes that look up their client when they need it."""
+"""Recipes that resolve their client lazily."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Everything needed to open a connection: name lookup, sockets and TLS.
 
-`PoolBase` has the settings for one endpoint. `Address` looks up the host name, and
-`SecureExchange` speaks HTTP/2 over TLS.
+`PoolBase` holds the settings for one endpoint. `Address` looks up the host name, and `SecureExchange` speaks HTTP/2
+over TLS.
 
 TLS runs on memory buffers, so that the same socket code works with and without it. An `ssl.SSLSocket` can buffer
 decrypted data that ``poll()`` does not report, and can raise SIGPIPE when sending.
@@ -166,7 +166,7 @@ SocketAddress = tuple[int, Any]
 
 
 class PoolBase:
-    """What the connection pools for threads and for asyncio have in common.
+    """Base class of the threaded and asyncio connection pools.
 
     Attributes:
         endpoint: The target endpoint.
@@ -290,7 +290,7 @@ def status_of(error: OSError | Broken) -> Status:
     """Return the status that describes a failed connection.
 
     Raises:
-        OSError: `error`, if it has no errno. It then comes from a signal handler, not from the operating system.
+        OSError: `error`, if it has no errno, which means that a signal handler raised it.
     """
     if isinstance(error, Broken):
         return error.status

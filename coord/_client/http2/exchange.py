@@ -66,7 +66,7 @@ class Broken(Exception):
     """A call got no response message. Distinct from `OSError`, which a signal handler may raise.
 
     Attributes:
-        status: Why. A plain message stands for the code UNAVAILABLE.
+        status: The reason. A plain message implies the code UNAVAILABLE.
         sent: False if the server definitely did not receive the whole request.
     """
 
@@ -142,7 +142,7 @@ class StreamCall(UnaryCall):
     """
 
     messages: deque[bytes] = field(default_factory=deque)
-    _size: int = 0  # of all parts
+    _size: int = 0  # total size of all parts
     _needed: int = PREFIX_BYTES  # bytes needed before parsing can continue
 
     def take(self, data: bytes) -> None:
@@ -214,7 +214,7 @@ class Exchange(Generic[C]):
         return _PREFACE
 
     def start(self, call: C, headers: bytes, message: bytes | None) -> bytes:
-        """Begin a call, or queue it while the server accepts no more streams.
+        """Begin a call, or queue it if the server's stream limit has been reached.
 
         `message` is the first request; only an open-ended stream can begin without one.
         """
@@ -413,14 +413,14 @@ class Exchange(Generic[C]):
             elif kind == frames.RST_STREAM and stream_id in self.calls:
                 self._end(self.calls[stream_id], _reset_status(frames.NUMBER.unpack(payload)[0]))
             elif kind == frames.PUSH_PROMISE:
-                raise ProtocolError("the server pushes a response although push is disabled")
+                raise ProtocolError("the server pushed a response although push is disabled")
             elif kind == frames.GOAWAY:
                 self.exhausted = True
                 last = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
                 for refused in [each for each in self.waiting if each.stream_id > last or not each.stream_id]:
                     self._end(refused, status.NOT_TAKEN)
         except struct.error as error:
-            raise ProtocolError(f"a frame of type {kind} has a wrong size: {len(payload)} bytes") from error
+            raise ProtocolError(f"a frame of type {kind} has an invalid size: {len(payload)} bytes") from error
 
     def _apply_settings(self, payload: bytes) -> None:
         for name, value in frames.SETTING.iter_unpack(payload):

@@ -154,7 +154,7 @@ class AsyncPool(PoolBase):
 
 
 async def _dial(places: list[dialing.SocketAddress], until: float) -> socket.socket:
-    """Connect to the first address that accepts. The addresses share the time that is left."""
+    """Connect to the first address that accepts. The remaining time is split among the addresses."""
     family, place = places[0]
     made = dialing.new_socket(family)
     try:
@@ -176,14 +176,14 @@ class SharedConnection:
 
     Attributes:
         exchange: The protocol state.
-        established: Done when the server has sent its settings, or the connection has ended.
-        failure: Why the connection ended; None until then.
+        established: Completes when the server has sent its settings or the connection has closed.
+        failure: Why the connection was closed; None while it is open.
     """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, connected: socket.socket, exchange: Exchange[Any], peers: set[Any]
     ) -> None:
-        """Send the preface on a connected socket. The connection is a member of `peers` until it ends."""
+        """Send the preface on a connected socket. The connection stays in `peers` until it is closed."""
         self.exchange = exchange
         self.established: asyncio.Future[None] = loop.create_future()
         self.failure: Status | str | None = None
@@ -194,10 +194,10 @@ class SharedConnection:
         self._readiness = event_loops.readiness(loop)
         self._retired = False
         self._heard = loop.time()  # on the loop's clock
-        self._pinged = False  # since then
+        self._pinged = False  # whether a PING was sent since `_heard`
         self._keepalive: asyncio.TimerHandle | None = None
         self._outgoing: list[bytes] = []
-        self._sent_this_turn = False  # of the loop
+        self._sent_this_turn = False  # in the current loop iteration
         self._blocked = False  # buffered until the socket is writable
         peers.add(self)
         self._readiness.add_reader(connected, self._read)
@@ -233,7 +233,7 @@ class SharedConnection:
         """Start a call or stream.
 
         Raises:
-            Broken: If the connection ended after it was chosen.
+            Broken: If the connection was closed after it was chosen.
         """
         if self.failure or self._retired:
             raise Broken(status.unreached("the connection was closed"), sent=False)

@@ -104,7 +104,7 @@ class Pool(PoolBase):
         return self._ask(self.stream(path, None, until, metadata), message, until, metadata)
 
     def _ask(self, stream: RawStream, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
-        stream.connection.heard = now()  # the pause since the last call was not the server's silence
+        stream.connection.heard = now()  # idle time between calls does not count as silence
         stream.send(message)
         answer = stream.receive(until)
         if answer is None:
@@ -231,7 +231,8 @@ class PooledConnection:
         """Connect, and wait for the server's settings.
 
         Raises:
-            Broken, OSError: If that did not succeed by the deadline, or within `CONNECT_SECONDS` of the name lookup.
+            Broken, OSError: If connecting did not succeed by the deadline, or within `CONNECT_SECONDS` of the name
+                lookup.
         """
         while (places := address.look(self._mailbox)) is None:
             if not self._mailbox.wait(None if until is None else until - now()):
@@ -248,7 +249,7 @@ class PooledConnection:
         self.used = now()
 
     def _dial(self, places: list[dialing.SocketAddress], until: float) -> None:
-        """Connect to the first address that accepts. The addresses share the time that is left."""
+        """Connect to the first address that accepts. The remaining time is split among the addresses."""
         for left in range(len(places), 0, -1):
             family, place = places[-left]
             made = self._socket = dialing.new_socket(family)
@@ -311,7 +312,7 @@ class PooledConnection:
         """Send all of `data`.
 
         Raises:
-            Broken, OSError: If the connection ended, or the data could not be sent in time.
+            Broken, OSError: If the connection was closed, or the data could not be sent in time.
         """
         while data:
             if self._generation != fork.generation:
@@ -336,7 +337,7 @@ class PooledConnection:
         """Wait for data and return it.
 
         Raises:
-            Broken, OSError: If the connection ended, or no data arrived in time.
+            Broken, OSError: If the connection was closed, or no data arrived in time.
         """
         instant = now()
         # Read the clock before each poll, so that a suspended process still sees data that has since arrived.
@@ -414,7 +415,7 @@ class RawStream:
         """Send another request.
 
         Raises:
-            Broken: If the connection ended.
+            Broken: If the connection was closed.
         """
         self._send(self.connection.exchange.send(self._stream, message))
 
@@ -424,7 +425,7 @@ class RawStream:
         Returns None if `until` passes or the waker is posted first.
 
         Raises:
-            Broken: If the connection ended.
+            Broken: If the connection was closed.
         """
         stream, connection = self._stream, self.connection
         try:

@@ -44,7 +44,7 @@ class Waker:
         self._events[0].clear()
 
     def wait(self, seconds: float | None) -> None:
-        """Wait for a post, for at most `seconds`."""
+        """Wait up to `seconds` for a post."""
         waiting = sockets.new_poll()
         waiting.register(self, sockets.READABLE)
         waiting.poll(1000 * next_sleep(seconds))

@@ -21,7 +21,7 @@ class AsyncLeases:
 
         Raises:
             RequestRefused: If a lease with this `id` already exists.
-            OutcomeUnknown: If no response arrived, and an `id` was given.
+            OutcomeUnknown: If an `id` was given and no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return await self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
@@ -46,7 +46,7 @@ class AsyncLeases:
         return await self._caller.run(calls.keep_alive(lease), timeout)
 
     async def time_to_live(self, lease: int, *, keys: bool = False, timeout: Timeout = DEFAULT) -> LeaseInfo:
-        """Return the remaining time of a lease. If it does not exist, the result has ``exists == False``.
+        """Return the remaining TTL of a lease. If the lease does not exist, the result has ``exists == False``.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -88,14 +88,14 @@ class Declaration:
         self._version = 1  # incremented on each update
         self._stored = 0  # the version that is known to be in the store under the lease of `session`
         self._pace = pace
-        self._last_put = -math.inf  # when it was sent
+        self._last_put = -math.inf  # when the last put was sent
         self._next_request = -math.inf
-        self._in_flight = False  # at most one request is, since reordering could leave the older value
-        self._late_until = -math.inf  # until then, an unanswered put may still reach the server
+        self._in_flight = False  # one request at a time, since reordering could leave the older value
+        self._late_until = -math.inf  # until then, a put that got no response may still reach the server
         self._revision = 0  # upper bound on the revisions of our acknowledged puts
         self._farewell: bytes | None = None  # the final value, written before the deletion
         self._farewell_due = False
-        self._successor: Declaration | None = None  # declares the same key and waits for this one
+        self._successor: Declaration | None = None  # redeclares the same key and waits for this one
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
         self.error: CoordError | None = None
         self.last_error: CoordError | None = None
@@ -162,8 +162,8 @@ class Declaration:
             self.stage = Stage.WITHDRAWN
             self.error = ClosedError("the declaration was withdrawn")
             self._next_request = -math.inf
-            # Any earlier, and an interrupt would keep the keeper from noticing that the owner was collected. Any later,
-            # and a signal handler's exception could be swallowed by the weakref callback.
+            # Order matters: if done earlier, an interrupt would keep the keeper from noticing that the owner was
+            # collected. If done later, the weakref callback could swallow a signal handler's exception.
             self._owner = None
             self._notify()
 
@@ -183,7 +183,7 @@ class Declaration:
 
     @property
     def needs_session(self) -> bool:
-        """Whether it is blocked waiting for a live session."""
+        """Whether the declaration is waiting for a live session."""
         return (
             self.stage is Stage.KEPT
             and self.error is None
@@ -334,7 +334,7 @@ class Declaration:
             self.end()
 
     def _adopt_late_put(self, result: object) -> bool:
-        """Return whether a failed transaction found our own put whose response was lost, and take it into account."""
+        """Detect and record a put of ours whose response was lost. Return whether the failed transaction found one."""
         found = result.range(0).first if isinstance(result, TxnResult) and not result.succeeded else None
         if found is None or self.session is None or found.lease != self.session.lease:
             return False

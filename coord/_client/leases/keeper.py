@@ -46,8 +46,8 @@ class Keeper:
     without the lock. Everything else may be called from any thread.
 
     Args:
-        wake: Makes the driver poll. It is called from any thread and during a garbage collection, where a `Waker` works
-            and a `threading.Condition` does not.
+        wake: Makes the driver poll. It may be called from any thread and during garbage collection, where a `Waker` is
+            safe and a `threading.Condition` is not.
         clock: The clock used to measure leases.
         lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
@@ -144,7 +144,7 @@ class Keeper:
             self._context.wake()
 
     def no_server(self, error: CoordError) -> None:
-        """Report `error` to all callers waiting for a session: no server responds and none can be started."""
+        """Report `error` to all callers waiting for a session, when no server responds and none can be started."""
         if isinstance(error, TRANSIENT):
             return
         with self._context.lock:
@@ -170,7 +170,7 @@ class Keeper:
 
     def lose_after_fork(self) -> None:
         """Drop all state in a forked child, since it belongs to the parent. No callbacks are called."""
-        self._context.lock = threading.RLock()  # a thread of the parent may have held the old one
+        self._context.lock = threading.RLock()  # a thread of the parent may have held the old lock
         self._context.wake = lambda: None
         for declaration in self.declarations:
             declaration.end(ForkedError("the parent process keeps this key; declare it again in the child"))
@@ -206,7 +206,7 @@ class Keeper:
                     raise UsageError(f"this client already maintains {key!r}")
             withdrawn = [other for other in self.declarations if other.key == key and other.stage is Stage.WITHDRAWN]
             declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
-            # Do this first, so that one of them still deletes the key if a signal handler raises.
+            # Do this first, so that one of the declarations still deletes the key if a signal handler raises.
             self.declarations.append(declaration)
             for other in withdrawn:
                 other.replace_with(declaration)

@@ -18,7 +18,7 @@ from coord.ops import Delete, Txn
 DELETE_SECONDS = 2.0  # timeout for each deletion by the keeper
 BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
 
-CONFIRM_FIRST = 0.1  # seconds before repeating a deletion that a late claim may follow
+CONFIRM_FIRST = 0.1  # seconds before repeating a deletion, in case a claim arrives late
 CONFIRM_GROWTH = 3  # repeats after 0.1, 0.3, 0.9, ... seconds, and once the claim can no longer arrive
 CONFIRM_LAST = 300.0  # maximum delay in seconds
 
@@ -40,7 +40,7 @@ class Ledger:
     cover this.
 
     **Key reuse.** A key is normally used once, so that a late request cannot affect another call's key. Where a recipe
-    allows it, a key is reused if its claims and its single deletion were all answered, since no request for it can
+    allows it, a key is reused if its claims and its single deletion all got responses, since no request for it can
     still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
     name, at 22 ns each. Without reuse, acquiring a lock would be 2 ms slower after 100,000 acquisitions.
 
@@ -87,7 +87,7 @@ class Ledger:
             ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
     def end_claim(self, ticket: Ticket) -> None:
-        """Record that the last claim was answered or definitely not applied, so it is no longer in flight."""
+        """Record that the last claim got a response or was definitely not applied, so it is no longer in flight."""
         ticket.pending_until = -math.inf
 
     def hold(self, ticket: Ticket, guard: object) -> None:
@@ -252,8 +252,8 @@ class Ticket:
         holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
         claimed: Whether a claim was sent.
         pending_until: The latest time the last claim can reach the server.
-        late_until: The latest time an earlier, unanswered claim can reach the server.
-        several_deletions: Whether multiple deletions were sent. One may arrive after another was answered.
+        late_until: The latest time an earlier claim that got no response can reach the server.
+        several_deletions: Whether multiple deletions were sent. One may arrive after another was acknowledged.
         confirm_pause: Seconds before an acknowledged deletion is repeated, if a claim may arrive late.
         delete_at: When the keeper deletes the key next.
         expires_at: When the ticket expires.

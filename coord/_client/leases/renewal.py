@@ -22,9 +22,9 @@ from coord._core.waiting import Listeners
 from coord._wire import statuses
 from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, OutcomeUnknown, RequestRefused
 
-MARGIN_FRACTION = 0.05  # of the TTL; a clock that is off by 5% breaks locks in other ways too
+MARGIN_FRACTION = 0.05  # fraction of the TTL; a clock that is off by 5% breaks locks in other ways too
 MARGIN_LIMIT = 2.0  # seconds
-UNSURE_FRACTION = 2 / 3  # of the TTL; by then, renewal has been failing for a sixth of the TTL
+UNSURE_FRACTION = 2 / 3  # fraction of the TTL; by then, renewal has been failing for a sixth of the TTL
 ATTEMPT_LIMIT = 5.0  # seconds per attempt, so a hung endpoint is abandoned quickly even with a long TTL
 REPORT_SLACK = 1.0  # seconds past a request's deadline by which the driver must report its result
 
@@ -43,7 +43,7 @@ class LeaseSession:
 
     Attributes:
         lease: The lease ID.
-        phase: Its phase, for the keeper and the ledger.
+        phase: The current phase, used by the keeper and the ledger.
         proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
         ttl: The granted TTL in seconds.
         requested_ttl: The requested TTL in seconds.
@@ -82,7 +82,7 @@ class LeaseSession:
 
         A suspended process therefore sees LOST as soon as it resumes, before its keeper has run.
         """
-        # No lock is needed for this: `_unsure_from` only grows while the session is live, and is minus infinity later.
+        # No lock is needed: `_unsure_from` only grows while the session is live, and is minus infinity afterwards.
         now = self._context.clock()
         if now < self._unsure_from:
             return LeaseState.HELD
@@ -200,8 +200,8 @@ class LeaseSession:
     def _abandon_grant(self, now: float) -> None:
         """Abandon this lease ID because the grant got no response. The keeper requests another if a caller is waiting.
 
-        Each ID is requested only once. A second grant for the same ID could arrive after the lease had ended and
-        resurrect it, along with the key of a late claim that no caller expects.
+        Each ID is requested only once. A second grant for the same ID could arrive after the lease had expired or been
+        revoked and resurrect it, along with the key of a late claim that no caller expects.
         """
         self.last_error = self.last_error or OutcomeUnknown("no response to the lease grant")
         self._grant_in_flight = False
@@ -311,5 +311,5 @@ class LeaseSession:
 
 
 def safety_margin(ttl: float) -> float:
-    """Return how many seconds before its TTL expires a lease is considered lost."""
+    """Return the safety margin: a lease is considered lost this many seconds before its TTL expires."""
     return min(MARGIN_LIMIT, ttl * MARGIN_FRACTION)

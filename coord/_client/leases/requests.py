@@ -22,7 +22,7 @@ class KeeperContext:
     Attributes:
         lock: A reentrant lock that guards every change.
         clock: The clock used to measure leases.
-        wake: Makes the keeper's thread poll. May be called from any thread and during a garbage collection.
+        wake: Makes the keeper's thread poll. May be called from any thread and during garbage collection.
         next_poll: When the keeper's thread polls next unless it is woken.
         callbacks: Callbacks to be called on the keeper's thread, without the lock.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.

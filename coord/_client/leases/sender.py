@@ -122,4 +122,4 @@ class _Workers:
         while (work := self._work.get()) is not None:
             work()
             self._idle.release()
-        self._work.put(None)  # for the next thread
+        self._work.put(None)  # pass the sentinel on to the next thread

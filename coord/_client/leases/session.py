@@ -11,7 +11,7 @@ from coord._core.model import LeaseState
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Session:
-    """A lease that the client renews until it is closed. Returned by `Client.session`. Thread-safe.
+    """A lease that is renewed until the client is closed. Returned by `Client.session`. Thread-safe.
 
     A lost session never recovers. Call `Client.session` again to get a new one.
     """
@@ -49,12 +49,12 @@ class Session:
         """Check that the lease is still valid.
 
         Raises:
-            LeaseLost: If it is not.
+            LeaseLost: If the lease was lost.
         """
         self._session.check()
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the lease is lost, or immediately if it already is.
+        """Call `callback` when the lease is lost, or immediately if it has already been lost.
 
         The callback runs in the thread that renews leases, so it must not block.
 

@@ -34,11 +34,11 @@ from coord.errors import ClosedError, CoordError, HistoryLost
 logger = logging.getLogger("coord.keeper")
 
 CLOSE_SECONDS: Final = 1.0
-"""How long closing a client tries to revoke its leases. Any that remain are left to expire."""
+"""How long a closing client spends revoking its leases. Any that remain are left to expire."""
 
 
 class KeeperThread:
-    """Polls a keeper and sends its requests. Must not reference the client, or it could never be collected.
+    """Polls a keeper and sends its requests. Must not reference the client, which would prevent its collection.
 
     Args:
         settings: The endpoints and credentials.
@@ -74,7 +74,7 @@ class KeeperThread:
     # --- Called from any thread
 
     def start(self) -> None:
-        """Start the thread unless it was started before.
+        """Start the thread unless it has already been started.
 
         Raises:
             ClosedError: If the client is closed.

@@ -113,7 +113,7 @@ class AsyncDoctor:
         inventory = await async_read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
         self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
         for name in inventory.queues:
-            with suppress(UsageError):  # another program wrote a name that no queue can have
+            with suppress(UsageError):  # another program wrote a key with an invalid queue name
                 queue = AsyncQueue(client, name)
                 self._findings += check_queue(name, await queue.depth(), await queue.paused)
         for name in inventory.jobs:

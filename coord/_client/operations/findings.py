@@ -14,10 +14,10 @@ class Finding:
         severity: "error" if something is broken, "warning" if it needs attention, "info" if it is probably intended.
         check: "connectivity", "latency", "quorum", "alarm", "quota", "certificate", "version", "deadlock",
             "dead-jobs", "periodic-job", "paused", "availability" or "inventory".
-        kind: The kind of the object: "cluster", "endpoint", "lock", "service", "queue" or "job".
+        kind: The kind of object: "cluster", "endpoint", "lock", "service", "queue" or "job".
         name: The name of the object; empty for the cluster.
         message: What is wrong.
-        advice: What to do about it.
+        advice: How to fix the problem.
     """
 
     severity: Literal["error", "warning", "info"]

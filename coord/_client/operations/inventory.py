@@ -21,10 +21,10 @@ from coord.recipes._base.keys import ROOT, RWLOCKS, SEMAPHORES
 from coord.recipes.locks.graph import LockGraph, LockState, graph_of_keys, list_keys
 
 MAX_SCANNED_KEYS: Final = 10_000
-"""With more keys than this outside ``coord/``, locks are found through leases instead of a scan."""
+"""If there are more keys than this outside ``coord/``, locks are found through leases instead of a scan."""
 
 LEASE_SEARCH_SECONDS: Final = 30.0
-"""How long to inspect leases. Each takes one request."""
+"""Time limit for inspecting leases. Each lease takes one request."""
 
 PAGE: Final = 200
 
@@ -42,20 +42,20 @@ class Inventory:
     """The objects in a store. Names are sorted.
 
     Attributes:
-        revision: The revision at which they were read.
+        revision: The revision at which the inventory was read.
         locks: Locks, read/write locks and semaphores that have a holder.
-        elections: Elections that have a candidate. They are stored like locks, so one whose leader has an empty value
-            is listed as a lock, and a lock in which another library stores a value is listed here.
+        elections: Elections that have a candidate. Elections are stored like locks, so one whose leader has an empty
+            value is listed as a lock, and a lock in which another library stores a value is listed here.
         services: Services that have an instance or a drain, in coord's own layout.
         queues: Queues that have any stored state.
         jobs: Periodic jobs that have been started or paused.
-        configs: Prefixes of configurations that have a history. One that was only written with `put` has none.
+        configs: Prefixes of configurations that have a history. A configuration written only with `put` has no history.
         graph: The holders and waiters of all locks and elections.
         prefixes: The key prefixes to watch for each of the six kinds, by attribute name. A new lock or election can
             appear under any key, so only the current ones are covered.
-        complete: False if locks or elections may be missing: they were not requested, or the store has too many keys to
-            scan and its leases cannot be listed or take more than 30 seconds to inspect. Use `lock_graph` with a prefix
-            in that case.
+        complete: False if locks or elections may be missing, either because they were not requested, or because the
+            store is too large to scan and its leases cannot be listed or inspected within 30 seconds. Use `lock_graph`
+            with a prefix in that case.
     """
 
     revision: int
@@ -73,7 +73,7 @@ class Inventory:
 async def async_read_inventory(
     caller: AsyncCaller, backend: Backend, timeout: Timeout, *, find_locks: bool
 ) -> Inventory:
-    """Read the inventory at one revision."""
+    """Read the inventory at a single revision."""
     revision = (await run_async(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = await async_lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
     deadline = call_deadline(backend, timeout)
@@ -94,7 +94,7 @@ async def async_read_inventory(
 async def async_lock_keys(
     caller: AsyncCaller, backend: Backend, revision: int, timeout: Timeout
 ) -> tuple[list[bytes], bool]:
-    """Return keys that may belong to locks or elections, and whether that includes all of them."""
+    """Return keys that may belong to locks or elections, and whether the list is complete."""
     ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
     counts = await run_async(backend.txn(request, deadline=call_deadline(backend, timeout)))

@@ -67,5 +67,5 @@ def check_service(name: str, instances: Sequence[Instance]) -> Iterator[Finding]
 
 
 def _command(verb: str, name: str) -> str:
-    """Format a command for a piece of advice. Without ``--``, a name that starts with a dash would be an option."""
+    """Format a command to suggest. Without ``--``, a name that starts with a dash would be parsed as an option."""
     return f"`coord {verb} {'-- ' * name.startswith('-')}{shlex.quote(name)}`"

@@ -73,10 +73,10 @@ class _Hub(ABC):
     def _reset(self) -> None:
         authenticated = self._connection.core.settings.user is not None
         self._machine = WatchMachine(namespace=self._namespace, authenticated=authenticated)
-        self._inboxes: dict[int, Inbox] = {}  # includes the watchers that the state machine does not know yet
+        self._inboxes: dict[int, Inbox] = {}  # includes watchers not yet added to the state machine
         self._queued_steps: deque[Callable[[], None]] = deque()
         self._waker: Any = None  # a `Waker` or an `AsyncMailbox`; in asyncio, the first watch creates it
-        self._reported_loss: HistoryLost | None = None  # the latest loss that the whole client knows of
+        self._reported_loss: HistoryLost | None = None  # the latest loss reported to the whole client
         self._closed = False
 
     # --- called by readers, in any thread
@@ -110,7 +110,7 @@ class _Hub(ABC):
             self._wake()
 
     def lag(self) -> float:
-        """Seconds since the server's last reply."""
+        """Seconds since the server last responded."""
         return max(0.0, clock.now() - self._machine.heard_at)
 
     def trouble(self) -> CoordError | None:
@@ -157,7 +157,7 @@ class _Hub(ABC):
                 logger.debug("watch stream ended: %s", error)
                 if isinstance(error, HistoryLost) and error is not self._reported_loss:
                     self._reported_loss = error
-                    self._connection.history.reset(error)  # it also invalidates leases
+                    self._connection.history.reset(error)  # also invalidates the leases
                 machine.on_stream_end(error, clock.now())
 
     def _needed(self) -> bool:
@@ -179,7 +179,7 @@ class _Hub(ABC):
             self._machine.add(token, spec, inbox, clock.now())
 
     def _finish(self, error: BaseException) -> None:
-        """Fail all watches, because their thread or task has ended with this error."""
+        """Fail all watches, because their thread or task has exited with this error."""
         end: CoordError = ClosedError("the client was closed")
         if isinstance(error, Exception):  # a bug in coord
             end = RequestError(f"the watch stream failed: {error!r}")
@@ -215,7 +215,7 @@ class _Hub(ABC):
                 raise
 
     async def _serve(self, stream: Stream | AsyncStream) -> None:
-        """Exchange messages until the stream has been without watchers for a while, then close it.
+        """Exchange messages until the stream has had no watchers for a while, then close it.
 
         Raises:
             CoordError: If the stream ended for another reason.

@@ -33,7 +33,7 @@ class Inbox:
 
     def confirm(self, token: int, revision: int) -> None:
         """Record that the server confirmed a watcher, which will receive every change after `revision`."""
-        self._confirmed.setdefault(token, revision)  # it is confirmed again on each new stream
+        self._confirmed.setdefault(token, revision)  # the watcher is confirmed again on each new stream
         self._listeners.notify()
 
     def fail(self, error: CoordError) -> None:

@@ -62,7 +62,7 @@ _MAX_LOGINS = 3
 _EVENT_OVERHEAD = 300  # approximate size of a WatchEvent and its KeyValue, excluding key and value
 
 
-# A stream may end with one of these even if its requests were valid.
+# A stream may fail with one of these errors even if its requests were valid.
 _TEMPORARY_CODES = (
     statuses.CANCELLED,
     statuses.UNKNOWN,
@@ -71,7 +71,7 @@ _TEMPORARY_CODES = (
     statuses.ABORTED,
     statuses.INTERNAL,
     statuses.UNAVAILABLE,
-    statuses.FAILED_PRECONDITION,  # a learner serves no watches, but another member does
+    statuses.FAILED_PRECONDITION,  # a learner does not serve watches, but another member does
 )
 
 # A watch on an empty range. Every etcd version, and its proxy, responds immediately without creating anything. A
@@ -96,7 +96,7 @@ class SilentStream(Unavailable):
 
 @dataclass(slots=True)
 class SeenHistory:
-    """What the stream has seen of the store, to be compared with the store after an outage.
+    """The history observed on the stream, to be compared with the store after an outage.
 
     Attributes:
         cluster_id: ID of the cluster, or 0 before the first reply.
@@ -126,11 +126,11 @@ class SeenHistory:
         """Check that the store still has this history.
 
         Raises:
-            HistoryLost: If it does not.
+            HistoryLost: If the history differs.
             Unavailable: If there was no response. The next stream verifies it again.
         """
         if isinstance(answer, RequestRefused):
-            # If the revision is compacted or this user may not read the key, there is no way to find out.
+            # Verification is impossible if the revision is compacted or this user may not read the key.
             kept = answer.text != statuses.FUTURE_REVISION.text
         elif isinstance(answer, CoordError):
             raise Unavailable(f"could not verify the history of the store: {answer}") from answer
@@ -163,12 +163,12 @@ class WatchMachine:
 
     Attributes:
         watchers: All watchers, by token.
-        paused: The tokens of those that are cancelled on the server until their readers catch up.
+        paused: Tokens of the watchers that are cancelled on the server until their readers catch up.
         outgoing: Requests for the hub to send.
         seen: The history seen so far.
         retry_at: The earliest time to open the next stream.
         heard_at: Time of the last reply. Only replies prove liveness: a hung server still accepts connections.
-        last_error: Why the stream is not open; None if it works.
+        last_error: Why the stream is not open; None if it is healthy.
     """
 
     def __init__(self, *, namespace: bytes = b"", authenticated: bool = False) -> None:
@@ -185,8 +185,8 @@ class WatchMachine:
         self._creating: int | None = None  # one create at a time, because replies carry no request ID
         self._asked_at: float | None = None  # when the unanswered create request or heartbeat was sent
         self._reply_seconds = FIRST_REPLY_SECONDS
-        self._delay = 0.0  # before the last attempt to open a stream, without jitter
-        self._logins = 0  # since the last success
+        self._delay = 0.0  # delay before the last attempt to open a stream, without jitter
+        self._logins = 0  # logins since the last success
 
     # --- inputs from readers
 
@@ -254,8 +254,8 @@ class WatchMachine:
         if reply.created:
             return self._on_created(reply)
         seen.revision = max(seen.revision, header.revision)
-        # There is none if it was cancelled in the meantime, or if this is the reply to a progress *request*. Before
-        # 3.4.25 and 3.5.8, etcd could send that ahead of earlier events, so its revision is unreliable.
+        # There is no watcher if it was cancelled in the meantime, or if this is the reply to a progress *request*.
+        # Before 3.4.25 and 3.5.8, etcd could send that reply ahead of earlier events, so its revision is unreliable.
         watcher = self._by_id.get(reply.watch_id)
         if watcher is None:
             return None
@@ -271,9 +271,9 @@ class WatchMachine:
         return None
 
     def on_stream_end(self, error: CoordError, now: float) -> None:
-        """Handle a stream that ended or failed to open. Its watchers either fail or are created on the next one."""
+        """Handle a stream that ended or failed to open. Its watchers fail or are recreated on the next stream."""
         if isinstance(error, CertificateError) and self.seen.cluster_id:
-            retry = True  # it was trusted before, so the certificate may be renewed soon
+            retry = True  # the certificate was trusted before and may be renewed soon
         elif isinstance(error, AuthenticationFailed):
             retry = self._may_log_in()
             self._logins += 1
@@ -288,7 +288,7 @@ class WatchMachine:
             if not retry:
                 self._fail(watcher, error)
         if isinstance(error, HistoryLost):
-            self.seen = SeenHistory()  # or the same loss would fail the watchers that are started later
+            self.seen = SeenHistory()  # otherwise the same loss would also fail watchers started later
         else:
             self.seen.unverified = True
         self.on_stream_closed()
@@ -331,7 +331,7 @@ class WatchMachine:
         """Handle a watcher that the server cancelled or rejected.
 
         Raises:
-            CoordError: If it may work on a new stream.
+            CoordError: If the watcher may succeed on a new stream.
         """
         # etcd reports a permission error in Go's gRPC error format: ``rpc error: code = X desc = <text>``.
         text = reply.cancel_reason.partition(" desc = ")[2] or reply.cancel_reason

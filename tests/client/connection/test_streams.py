@@ -123,7 +123,7 @@ def test_no_write_is_sent_to_a_frozen_server_on_an_idle_connection(
         server.deaf = True
         for module in (connections, blocking_connections):
             monkeypatch.setattr(module, "IDLE_SECONDS", -1)
-        with pytest.raises(CallTimeout, match="not made in time"):
+        with pytest.raises(CallTimeout, match="not established in time"):
             f.do(f.client.put("k", "v", timeout=0.1))
 
 

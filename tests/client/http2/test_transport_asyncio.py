@@ -75,7 +75,7 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
 
     async def main(calls: AsyncPool) -> None:
-        with pytest.raises(Broken, match="not made in time") as caught:
+        with pytest.raises(Broken, match="not established in time") as caught:
             await call(calls, seconds=0.05)
         assert not caught.value.sent
         for each in await asyncio.gather(call(calls, seconds=None), call(calls), return_exceptions=True):
