@@ -44,7 +44,7 @@ class Auth:
         return self._caller.run(query(methods.AUTH_STATUS, _status), timeout)
 
     def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
-        """Add a user. Without a password, it can only authenticate with a client certificate.
+        """Add a user. A user without a password can only authenticate with a client certificate.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -109,7 +109,7 @@ class Auth:
         self._caller.run(change(methods.ROLE_ADD, no_result, name=role), timeout)
 
     def delete_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
-        """Delete a role. It is revoked from all users.
+        """Delete a role and revoke it from all users.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -55,10 +55,10 @@ if TYPE_CHECKING:
 class Client(ClientBase, Recipes):
     """A client for etcd or the bundled server, with key-value calls, watches, sessions and all recipes.
 
-    It connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An asyncio
-    client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
+    The client connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An
+    asyncio client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
 
-    Keys and values are bytes or str, which is encoded as UTF-8. Results contain bytes. A call's `timeout` covers
+    Keys and values are bytes or str; strings are encoded as UTF-8. Results contain bytes. A call's `timeout` covers
     connecting and all retries. It is a number of seconds, a timedelta or a string such as ``"30s"``. None waits
     forever, and 0 makes a single attempt of up to one second.
 
@@ -77,7 +77,7 @@ class Client(ClientBase, Recipes):
 
     Raises:
         UsageError: If the URL or an argument is malformed.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        NotConfigured: If no endpoint is given and the local server is not allowed.
     """
 
     def __init__(
@@ -119,9 +119,9 @@ class Client(ClientBase, Recipes):
         """Stop background tasks, deregister instances, revoke leases and cancel all calls. Idempotent.
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
-        most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
-        `every` or `leader_only` function, which is awaited without a timeout. In asyncio, calls that were not awaited,
-        such as `put_nowait`, are completed first.
+        most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
+        for a running `every` or `leader_only` function. In asyncio, calls that were not awaited, such as `put_nowait`,
+        are completed first.
         """
         try:
             try:
@@ -148,7 +148,7 @@ class Client(ClientBase, Recipes):
         serializable: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> KeyValue | None:
-        """Return a key, or None if it does not exist.
+        """Return the key-value pair for `key`, or None if the key does not exist.
 
         With `serializable`, a member responds from its local state, which may be stale.
 
@@ -175,7 +175,7 @@ class Client(ClientBase, Recipes):
         count_only: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> RangeResult:
-        """Read several keys at one revision.
+        """Read several keys at the same revision.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -206,7 +206,7 @@ class Client(ClientBase, Recipes):
         keys_only: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> Iterator[KeyValue]:
-        """Iterate over all keys with this prefix, in order and at one revision.
+        """Iterate in order over all keys with this prefix, as of a single revision.
 
         The keys are read in pages of `page` keys, and `timeout` applies to each page.
 
@@ -241,7 +241,7 @@ class Client(ClientBase, Recipes):
         """Write one key.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -252,7 +252,7 @@ class Client(ClientBase, Recipes):
         """Like `put`, but for a request built with `coord.ops`.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return self._caller.run(calls.put(request, self._namespace), timeout)
@@ -270,7 +270,7 @@ class Client(ClientBase, Recipes):
         """Delete a key or a range. Deleting a missing key is not an error.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
@@ -285,7 +285,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has already been compacted.
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         self._caller.run(calls.compact(revision, physical=physical), timeout)
@@ -312,13 +312,13 @@ class Client(ClientBase, Recipes):
             key: The key, or the start of the range.
             prefix: Watch every key that begins with `key`.
             range_end: Watch every key from `key` up to, but not including, this one.
-            from_revision: The first revision to deliver; 0 for changes from now on. "Now" is when the server has
-                created the watch, which ``with client.watch(…)`` waits for.
+            from_revision: The first revision to deliver, or 0 for all changes after the server has created the watch.
+                ``with client.watch(…)`` waits until the watch has been created.
             previous: Also deliver the previous value of each key.
             puts: Deliver puts.
             deletes: Deliver deletions.
-            on_compacted: What to do if the next events have been compacted. "resync" delivers the whole range at one
-                revision, in a batch with ``resync=True``, and continues from there. "raise" fails the watch with
+            on_compacted: What to do if the next events have been compacted. "resync" delivers a snapshot of the whole
+                range in a batch with ``resync=True``, and continues from there. "raise" fails the watch with
                 `Compacted`.
             progress: Also deliver empty batches, whose revision indicates the progress of the watch.
             timeout: Timeout in seconds for each wait. None waits forever.
@@ -332,7 +332,7 @@ class Client(ClientBase, Recipes):
         return Watch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
-        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share one.
+        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share a lease.
 
         Keys written with ``lease=session.lease`` exist as long as this client does.
 
@@ -357,7 +357,7 @@ class Client(ClientBase, Recipes):
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """Run a coroutine function that takes the backend as a background task, until the client is closed.
+        """Run a coroutine function as a background task until the client is closed, passing it the backend.
 
         Raises:
             ClosedError: If the client was closed.
@@ -402,8 +402,8 @@ class Client(ClientBase, Recipes):
         """Return the address of the cluster's leader.
 
         Raises:
-            Unavailable: If there is no leader, or no member advertises its address. CallTimeout, Unavailable,
-            RequestRefused, ClosedError.
+            Unavailable: If there is no leader, or no member advertises its address.
+            CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (self._caller.leader(timeout)).address
 
@@ -421,7 +421,7 @@ class Client(ClientBase, Recipes):
         return read_inventory(self._caller, self._backend, timeout, find_locks=locks)
 
     def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
-        """Check the cluster and the objects in it, and return the problems, most severe first.
+        """Check the cluster and the objects in it, and return any problems found, most severe first.
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
@@ -460,10 +460,10 @@ class ClientTxn(TxnBuilder):
         self._caller = caller
 
     def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Send the transaction. The result is true if all conditions held, and has one result for each operation.
+        """Send the transaction. The result is truthy if all conditions held, and contains each operation's result.
 
         Raises:
-            OutcomeUnknown: If it was sent but no response arrived.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)

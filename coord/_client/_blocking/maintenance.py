@@ -56,7 +56,7 @@ class Maintenance:
         )
 
     def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT) -> KeyspaceHash:
-        """Return one member's hash of all keys up to `revision`; 0 means the current one.
+        """Return one member's hash of all keys up to `revision`, or the current revision if it is 0.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -69,7 +69,7 @@ class Maintenance:
         """Transfer leadership to another member.
 
         Raises:
-            RequestRefused: If it is not a voting member of the cluster.
+            RequestRefused: If the target is not a voting member of the cluster.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
         left = self._caller.shared_timeout(timeout)
@@ -105,8 +105,8 @@ class Maintenance:
         """Promote a learner to a voting member, and return all members.
 
         Raises:
-            RequestRefused: If it is not a learner, or has not caught up yet. OutcomeUnknown, CallTimeout, Unavailable,
-            ClosedError.
+            RequestRefused: If the member is not a learner or has not caught up yet.
+            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
         return self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 

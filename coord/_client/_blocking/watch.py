@@ -24,9 +24,9 @@ from coord.recipes._base.retry import timeout_error
 class Watch:
     """A watch on a key or a range: ``with client.watch("key") as watch: ...``.
 
-    Iterating yields one batch of events per revision. The block is entered once the server has confirmed the watch,
-    so every change made inside it is delivered. After a restart or failover, the watch resumes without missing or
-    repeating events. Use it from one thread or task at a time; only `close` is thread-safe.
+    Iterating yields one batch of events per revision. The ``with`` block is entered once the server has confirmed the
+    watch, so every change made inside the block is delivered. After a restart or failover, the watch resumes without
+    missing or repeating events. Use it from one thread or task at a time; only `close` is thread-safe.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Watch:
 
     @property
     def lag(self) -> float:
-        """Seconds since the last message from the server. More than about 15 means that it is unreachable."""
+        """Seconds since the last message from the server. A value above about 15 means the server is unreachable."""
         return self._opened()._hub.lag()
 
     @property
@@ -85,13 +85,13 @@ class Watch:
             deadline = None if self._opening is None else clock.now() + self._opening
             self._revision = max(self._revision, run_blocking(self._opened().confirmed(deadline=deadline)))
         except BaseException as error:
-            if not (self._resyncs and isinstance(error, Compacted)):  # otherwise `next` gets it again, and resyncs
+            if not (self._resyncs and isinstance(error, Compacted)):  # else `next` hits the error again and resyncs
                 self.close()
                 raise
         return self
 
     def close(self) -> None:
-        """Stop the watch and wake its reader. Idempotent, and never blocks."""
+        """Stop the watch and wake its reader. Idempotent and non-blocking."""
         self._closed = True
         if self._watching is not None:
             self._watching.close()
@@ -122,7 +122,7 @@ class Watch:
             timeout: How long to wait. Defaults to the timeout passed to `Client.watch`.
 
         Raises:
-            WaitTimeout: If nothing changed in time. The watch stays open.
+            WaitTimeout: If nothing changed before the timeout. The watch stays open.
             CallTimeout: If the server was unreachable when the timeout expired. The watch stays open.
             Compacted: If the next revision has been compacted, with ``on_compacted="raise"``.
             HistoryLost: If the cluster was replaced or restored from a backup.

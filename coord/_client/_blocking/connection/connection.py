@@ -149,7 +149,7 @@ class Connection(_Owner):
         """Send the request once and return the response message.
 
         Raises:
-            Broken: If there is none.
+            Broken: If no response message arrived.
         """
         core, call = self.core, attempts.call
         pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
@@ -199,7 +199,7 @@ class Connection(_Owner):
         """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Broken: If it does not.
+            Broken: If the server does not respond.
         """
         until = self.core.until(attempts, CONNECT_SHARE)
         if not pool.connect(until):
@@ -229,7 +229,7 @@ class Connection(_Owner):
         return _parse(method, answer)
 
     def _token(self, pool: Pool, attempts: Attempts) -> Metadata:
-        """Return the user's token, after fetching it if necessary. Concurrent callers share one login."""
+        """Return the user's token, fetching it if necessary. Concurrent callers share one login."""
         login = self.core.login
         if login.needed(now()):
             left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
@@ -244,7 +244,7 @@ class Connection(_Owner):
         return login.metadata
 
     def _login(self, pool: Pool, until: float | None) -> None:
-        """Fetch a token, or find out that authentication is disabled.
+        """Fetch a token, or detect that authentication is disabled.
 
         Raises:
             Broken: If another attempt may succeed. The call itself was not sent.

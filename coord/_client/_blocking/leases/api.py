@@ -22,7 +22,7 @@ class Leases:
 
         Raises:
             RequestRefused: If a lease with this `id` already exists.
-            OutcomeUnknown: If no response arrived, and an `id` was given.
+            OutcomeUnknown: If an `id` was given and no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
@@ -47,7 +47,7 @@ class Leases:
         return self._caller.run(calls.keep_alive(lease), timeout)
 
     def time_to_live(self, lease: int, *, keys: bool = False, timeout: Timeout = DEFAULT) -> LeaseInfo:
-        """Return the remaining time of a lease. If it does not exist, the result has ``exists == False``.
+        """Return the remaining TTL of a lease. If the lease does not exist, the result has ``exists == False``.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -111,7 +111,7 @@ class Doctor:
         inventory = read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
         self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
         for name in inventory.queues:
-            with suppress(UsageError):  # another program wrote a name that no queue can have
+            with suppress(UsageError):  # another program wrote a key with an invalid queue name
                 queue = Queue(client, name)
                 self._findings += check_queue(name, queue.depth(), queue.paused)
         for name in inventory.jobs:

@@ -27,7 +27,7 @@ from coord.recipes.locks.graph import graph_of_keys, list_keys
 
 
 def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_locks: bool) -> Inventory:
-    """Read the inventory at one revision."""
+    """Read the inventory at a single revision."""
     revision = (run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
     deadline = call_deadline(backend, timeout)
@@ -44,7 +44,7 @@ def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_l
 
 
 def lock_keys(caller: Caller, backend: Backend, revision: int, timeout: Timeout) -> tuple[list[bytes], bool]:
-    """Return keys that may belong to locks or elections, and whether that includes all of them."""
+    """Return keys that may belong to locks or elections, and whether the list is complete."""
     ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
     counts = run_blocking(backend.txn(request, deadline=call_deadline(backend, timeout)))
