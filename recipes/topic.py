@@ -297,6 +297,10 @@ class Reader:
         except Compacted:
             self._stop_watching()  # the messages still exist, so fall back to reading them
             return
+        except CallTimeout as late:
+            if wait or late.__cause__ is not None:  # a cause means that the stream is down
+                raise
+            raise WaitTimeout("the call would block") from None
         except Unavailable as error:
             self._stop_watching()
             await Retrier(self._backend, deadline).pause(error)
@@ -385,8 +389,7 @@ class AsyncSubscription(Reader):
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
         receiving = self._next(limit.deadline, wait=limit.wait)
-        # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
-        return await run_async(limit._replace(wait=True).run(self._client._backend, receiving, expired))
+        return await run_async(limit.run(self._client._backend, receiving, expired))
 
     __contains__ = None  # otherwise `in` would iterate and consume messages
 

@@ -49,8 +49,7 @@ class Subscription(Reader):
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
         receiving = self._next(limit.deadline, wait=limit.wait)
-        # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
-        return run_blocking(limit._replace(wait=True).run(self._client._backend, receiving, expired))
+        return run_blocking(limit.run(self._client._backend, receiving, expired))
 
     __contains__ = None  # otherwise `in` would iterate and consume messages
 

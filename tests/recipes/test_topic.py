@@ -234,3 +234,11 @@ def test_close_ends_an_iteration_that_reads_kept_messages(place: Place, client: 
     client.while_waiting.append(subscription.close)
     assert list(subscription) == []
     assert client.hub.watchers == {}
+
+
+def test_polling_an_idle_subscription_sends_no_requests(client: DirectBackend) -> None:
+    with Topic(client, "t").subscribe() as subscription:
+        client.requests.clear()
+        with pytest.raises(WaitTimeout, match="no message"):
+            subscription.receive(timeout=0)
+        assert not client.requests

@@ -140,6 +140,19 @@ def test_a_request_that_the_server_did_not_take_is_sent_again(server: Answering,
         f.do(f.client.put("k", "v", timeout=0))
 
 
+def test_only_a_read_leaves_time_for_other_endpoints(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that gave up early would needlessly have an unknown outcome."""
+    server.answer = Connection.say
+    with Client(server.address) as client:
+        client.put("k", "v")
+        steps: list[float] = []
+        monkeypatch.setattr(client._core, "until", lambda _attempts, share: steps.append(share))
+        client.put("k", "v")
+        assert connections.READ_SHARE not in steps
+        client.get("k")
+        assert connections.READ_SHARE in steps
+
+
 def test_a_snapshot_times_out(server: Answering, tmp_path: Path) -> None:
     with Client(server.address) as client, pytest.raises(CallTimeout):
         client.maintenance.snapshot(tmp_path / "backup", timeout=0.1)
