@@ -66,7 +66,7 @@ make_environment() {
 
 requirements() { cat pyproject.toml constraints.txt; }
 
-is_installed() { cmp -s "$1" <(requirements) && .venv/bin/python -c "import $2" 2>/dev/null; }
+is_installed() { [ -e "$1" ] && [ "$(<"$1")" = "$(requirements)" ] && .venv/bin/python -c "import $2" 2>/dev/null; }
 
 install_library() {
     if is_installed .venv/installed coord || is_installed .venv/installed-library coord; then return; fi
@@ -183,8 +183,9 @@ install_wine() {
 
 install_python() {
     tools/generate_protos.sh --prepare || say "the generated messages will not be compared with their sources" &
+    local protos=$!
     install_everything
-    wait $!
+    wait "$protos"
 }
 
 # The benchmarks skip a server that is missing, and say so.
