@@ -17,6 +17,7 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.server.member.replica import Replica
+from coord.server.runtime.scheduler import Scheduler
 from coord.server.runtime.timers import Periodic
 from coord.server.transport.grpc_calls import StreamCall, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
@@ -25,6 +26,7 @@ from coord.server.watch.stream import WatchQuota, WatchStream
 # Spreads the progress notifications of streams that were opened at the same time.
 _JITTER = 0.1
 _INTERVAL_MIN_S = 0.1
+_REQUEST_UNITS = 10
 
 _CODE_NAMES = {
     INVALID_ARGUMENT: "InvalidArgument",
@@ -65,7 +67,7 @@ class WatchApi:
         ticker = Periodic(asyncio.get_running_loop(), interval_s, watch_stream.tick_progress, self._fatal)
         session: _Session = _Session(watch_stream, stream, ticker, lambda request: self._refusal(ctx, request))
         try:
-            await session.run()
+            await session.run(per_connection(ctx.call, _request_budget))
         finally:
             session.close()
 
@@ -87,6 +89,11 @@ class WatchApi:
         except Refused as refused:
             return f"rpc error: code = {_CODE_NAMES[refused.status.code]} desc = {refused.status.text}"
         return ""
+
+
+def _request_budget() -> Scheduler:
+    """Limit a connection's requests per loop iteration. The member's scheduler would starve them during long jobs."""
+    return Scheduler(asyncio.get_running_loop())
 
 
 class _Session:
@@ -114,13 +121,13 @@ class _Session:
         else:
             self._wake.set()
 
-    async def run(self) -> None:
-        """Send queued responses as the client reads them.
+    async def run(self, budget: Scheduler) -> None:
+        """Send queued responses as the client reads them, and handle requests as far as `budget` allows.
 
         Raises:
             Refused: If a request cannot be decoded.
         """
-        reader = self._reader = asyncio.create_task(self._read())
+        reader = self._reader = asyncio.create_task(self._read(budget))
         # This loop sleeps while the queue is empty. It must also wake up when the reader fails.
         reader.add_done_callback(lambda _: self._wake.set())
         watch_stream, send = self._watch_stream, self._stream.send
@@ -136,13 +143,17 @@ class _Session:
             if not len(watch_stream):
                 await self._wake.wait()
 
-    async def _read(self) -> None:
+    async def _read(self, budget: Scheduler) -> None:
         watch_stream = self._watch_stream
         while (request := await self._stream.receive()) is not None:
             while watch_stream.full:
                 self._room.clear()
                 await self._room.wait()
+            while budget.exhausted:
+                await asyncio.sleep(0)
             self._handle(request)
+            visited = len(watch_stream.watchers) if request.HasField("progress_request") else 0
+            budget.charge(_REQUEST_UNITS + visited // 16)
 
     def _handle(self, request: Any) -> None:
         match request.WhichOneof("request_union"):

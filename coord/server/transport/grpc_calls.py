@@ -32,6 +32,8 @@ _SMALL_BUFFER_BYTES = 4 << 10
 """Calls below this size are exempt from both limits, so that large messages cannot break lease renewals."""
 
 _BATCH_REQUESTS = 500
+_CONNECTION_REQUESTS = 20_000
+"""Divided among the batches of a connection, because a decoded request is a hundred times as large as its encoding."""
 
 _HELD_BYTES = 1 << 20
 """Input limit for a held connection. Before the server's SETTINGS, flow control permits far less than this."""
@@ -446,8 +448,9 @@ class BatchedCall(_StreamingCall):
         if self._context is None or self._pending is not None or self.unsent:
             return
         requests = self._requests
+        limit = min(_BATCH_REQUESTS, 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams)))
         try:
-            while len(requests) < _BATCH_REQUESTS and (request := self._next_request()) is not None:
+            while len(requests) < limit and (request := self._next_request()) is not None:
                 requests.append(request)
             if requests:
                 self._respond(self._method.row.handler(self._context, requests))
@@ -479,6 +482,8 @@ class BatchedCall(_StreamingCall):
     def _continue(self) -> None:
         if self._requests or self._buffer or self.complete or self._refusal:
             self._connection._loop.call_soon(self._wake)
+        else:
+            self._update_window()  # a full batch may have emptied the buffer
 
     def _interrupted(self) -> None:
         if self._context is not None and self._context.ended is not None:

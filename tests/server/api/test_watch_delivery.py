@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import pairwise
 
 import h2.settings
 
@@ -64,5 +65,19 @@ def test_a_client_that_stops_reading_gets_every_event_in_order_later() -> None:
         await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
         await client.turn(20)
         assert revisions(client, call) == list(range(2, bench.state.revision + 1))
+
+    play(scenario)
+
+
+def test_the_requests_of_a_connection_are_spread_over_loop_iterations() -> None:
+    async def scenario(bench: Bench, client: Client) -> None:
+        for _ in range(10):
+            client.begin(*[CREATE] * 100)
+        created = [0]
+        for _ in range(20):
+            await client.turn(1)
+            created.append(bench.state.watch_hub.statistics()["watchers"])
+        assert created[-1] == 1000
+        assert max(later - earlier for earlier, later in pairwise(created)) <= 200
 
     play(scenario)

@@ -15,11 +15,13 @@ from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
 from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
+from coord.server.transport import grpc_calls
 from coord.server.transport.grpc_calls import _TOO_SLOW, BatchedCall, StreamCall
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Row, Table
 from coord.server.transport.http2 import connection as http2
 from coord.server.transport.http2.keepalive import KeepalivePolicy
+from coord.server.transport.http2.stream import STREAM_WINDOW
 from tests.server.transport.http2.peer import HEADERS, Client
 
 LIMIT = 1000
@@ -540,6 +542,35 @@ def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
         await bench.turn()
         assert batches == [[1], [2, 3, 4], [4]]
         assert _renewed_ids(bench, call) == [1, 2, 3, 4]
+
+    play(methods.LEASE_KEEP_ALIVE, handler, what)
+
+
+def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_calls, "_BATCH_REQUESTS", 1)
+
+    async def what(bench: Bench) -> None:
+        call, request = bench.begin(), message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+        for _ in range(STREAM_WINDOW // len(request) + 1):
+            bench.h2.send_data(call, request)  # raises an exception if the window is closed
+            bench.exchange()
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+
+
+def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_calls, "_CONNECTION_REQUESTS", 100)
+    sizes: list[int] = []
+
+    def handler(ctx: Context, requests: list[Any]) -> Any:
+        sizes.append(len(requests))
+        return Pending()
+
+    async def what(bench: Bench) -> None:
+        for call in [bench.begin() for _ in range(20)]:
+            bench.h2.send_data(call, message(_renewal(1)) * 100)
+        bench.exchange()
+        assert sizes == [5] * 20
 
     play(methods.LEASE_KEEP_ALIVE, handler, what)
 
