@@ -4,19 +4,32 @@ The server runs in a child process under load and reports through a pipe, whose 
 uses the real disk, so a kill loses only data not yet passed to the kernel. Mode "lossy" loses all unsynced data, as in
 a power failure. Mode "torn" keeps parts of it.
 
-`COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills the server fifty times in each mode; the default is
-five. A failure prints its seed, and `COORD_SEED=…` reproduces it as far as timing allows.
+`COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills the server fifty times in each mode, and members of a
+cluster as often; the default is five. A failure prints its seed, and `COORD_SEED=…` reproduces it as far as timing
+allows.
 """
 
 from __future__ import annotations
 
 import os
+import random
+import signal
+import threading
+import uuid
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from coord import Client
+from coord.errors import CoordError
+from tests.e2e.load.clients import Worker
 from tests.e2e.support.durability_model import Loss
 from tests.e2e.support.killing import Campaign
+from tests.support.faulty_cluster import QUICK, hashes
+from tests.support.servers import leader_of, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
 
@@ -77,3 +90,35 @@ def test_the_checker_catches_a_missing_sync(tmp_path: Path, defect: dict[str, st
     with pytest.raises(Loss) as caught:
         kill_often()
     print(f"caught after {campaign.checker.checked} restarts: {caught.value}")
+
+
+def write_unique_keys(endpoint: str, acknowledged: list[bytes], stop: threading.Event) -> None:
+    with Client(endpoint, timeout=2) as client:
+        while not stop.is_set():
+            with suppress(CoordError):
+                client.put(key := f"key/{uuid.uuid4()}".encode(), "x")
+                acknowledged.append(key)
+
+
+@pytest.mark.slow
+def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_are_killed() -> None:
+    chance, acknowledged = random.Random(SEED), list[bytes]()
+    with running_cluster("bundled", flags=[*QUICK, "--snapshot-count=200"]) as members:
+        with ExitStack() as writers:
+            for member in members * 2:
+                writers.callback(Worker(partial(write_unique_keys, member.endpoint, acknowledged)).stop)
+            for kill in range(KILLS):
+                leader, enough = leader_of(members), len(acknowledged) + chance.randrange(50, 300)
+                until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called at once
+                victims = [leader, *(member for member in members if member is not leader)][: 1 + kill % 3]
+                for member in victims:
+                    member.signal(signal.SIGKILL)
+                for member in victims:
+                    member.kill()
+                    member.start(wait=False)
+                for member in victims:
+                    member.wait_ready()
+        with Client(leader_of(members).endpoint, timeout=60) as client:
+            assert not set(acknowledged) - {item.key for item in client.range("key/", prefix=True).items}
+        assert len(hashes(members)) == 1
+    print(f"{KILLS} rounds, {len(acknowledged)} acknowledged")
