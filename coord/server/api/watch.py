@@ -149,7 +149,7 @@ class _Session:
             while watch_stream.full:
                 self._room.clear()
                 await self._room.wait()
-            while budget.exhausted:
+            while budget.exhausted:  # noqa: ASYNC110 - it is refilled in the next iteration
                 await asyncio.sleep(0)
             self._handle(request)
             visited = len(watch_stream.watchers) if request.HasField("progress_request") else 0
