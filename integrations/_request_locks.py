@@ -51,7 +51,7 @@ class RequestLocks:
             UsageError: If the middleware is not installed.
         """
         if SCOPE_KEY not in scope:
-            raise UsageError("create lock dependencies before startup, and pass the application: coord.lifespan(app)")
+            raise UsageError("create lock dependencies before startup, and call coordinator.lifespan(app)")
         locks: RequestLocks = scope[SCOPE_KEY]
         return locks
 

@@ -37,7 +37,9 @@ RESTART_SECONDS: Final = 5.0
 
 
 class Coord:
-    """Integrates coord with FastAPI or Starlette: ``app = FastAPI(lifespan=Coord("orders").lifespan)``.
+    """Integrates coord with FastAPI or Starlette.
+
+    Create it with ``coordinator = Coord("orders")``, and pass ``lifespan=coordinator.lifespan`` to the application.
 
     Args:
         service: Name of the service to register the application under. If None, nothing is registered.
@@ -69,7 +71,7 @@ class Coord:
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
-        """Connect, start the jobs and register. In a custom lifespan: ``async with coord.lifespan(app): yield``.
+        """Connect, start the jobs and register. In a custom lifespan: ``async with coordinator.lifespan(app): yield``.
 
         The application has its own client, which the functions of `coord.aio` use until the lifespan ends. Blocking
         code and worker processes use the same server and namespace.
@@ -96,19 +98,21 @@ class Coord:
                 self._client = self._serving = None
 
     async def client(self) -> aio.Client:
-        """The client of the application, as a dependency: ``client: Client = Depends(coord.client)``.
+        """The client of the application, as a dependency: ``client: Client = Depends(coordinator.client)``.
 
         Raises:
             UsageError: If the lifespan is not running.
         """
         if self._client is None:
-            raise UsageError("no lifespan: use FastAPI(lifespan=coord.lifespan), and in tests `with TestClient(app):`")
+            raise UsageError(
+                "no lifespan: use FastAPI(lifespan=coordinator.lifespan); in tests, `with TestClient(app):`"
+            )
         return self._client
 
     def lock(
         self, name: str, *, timeout: float = 0, ttl: float = 10
     ) -> Callable[[HTTPConnection], Awaitable[aio.Guard]]:
-        """A dependency that holds a lock during the request: ``held: Guard = Depends(coord.lock("report/{id}"))``.
+        """A dependency that holds a lock during the request: ``Depends(coordinator.lock("report/{id}"))``.
 
         The name may refer to path parameters. The response has status 409 if the lock is not acquired within `timeout`
         seconds, and 503 if coord's server is unreachable.
@@ -140,7 +144,7 @@ class Coord:
         return dependency
 
     def config(self, prefix: str, model: type[T], **options: Any) -> Callable[[], Coroutine[Any, Any, T]]:
-        """A dependency with the current values of a configuration: ``Depends(coord.config("/orders/", Settings))``.
+        """A dependency that returns the current configuration: ``Depends(coordinator.config("/orders/", Settings))``.
 
         The configuration is loaded at startup and then kept up to date in the background, so requests do not wait for
         it. If it cannot be loaded, the application does not start.

@@ -621,7 +621,7 @@ def serving(
     missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
     of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Open this object in the main thread, after the server has installed its signal handlers. Only Linux is supported.
+    Open this object in the main thread, after the server has installed its signal handlers.
 
     Args:
         service: Name of the service.

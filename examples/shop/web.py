@@ -9,15 +9,15 @@ from settings import Settings
 from coord.aio import Client
 from coord.integrations.fastapi import Coord
 
-coord = Coord("shop")  # registers one instance for all workers
-app = FastAPI(lifespan=coord.lifespan)
-app.add_route("/ready", coord.ready)
+coordinator = Coord("shop")  # registers one instance for all workers
+app = FastAPI(lifespan=coordinator.lifespan)
+app.add_route("/ready", coordinator.ready)
 
-CurrentSettings = Annotated[Settings, Depends(coord.config("/shop/", Settings))]
+CurrentSettings = Annotated[Settings, Depends(coordinator.config("/shop/", Settings))]
 
 
 @app.post("/orders/{item}", response_class=PlainTextResponse)
-async def order(item: str, client: Annotated[Client, Depends(coord.client)], settings: CurrentSettings) -> str:
+async def order(item: str, client: Annotated[Client, Depends(coordinator.client)], settings: CurrentSettings) -> str:
     number = await client.sequence("orders").next()
     await client.queue("orders").put(f"{number} {item} {100 - settings.discount}")
     return f"order {number}: {item} for {100 - settings.discount}\n"

@@ -111,7 +111,8 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
             refusal.__cause__ = error.__cause__
             self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, rollout=rollout)
             if before.error is None or str(before.error) != str(error):
-                logger.error("the configuration below %r is invalid and was not applied: %s", self._keys.prefix, error)
+                prefix = self._keys.prefix.decode(errors="replace")
+                logger.error("the configuration under %r is invalid and was not applied: %s", prefix, error)
         else:
             self.snapshot = ConfigState(
                 built.value, True, texts, built.origins, revision, items, revision, rollout=rollout

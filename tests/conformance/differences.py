@@ -34,7 +34,7 @@ class Difference(NamedTuple):
         return self.others.get(kind, self.bundled)
 
 
-_PROGRESS = "since 3.4.25 dropped unless all watchers of the stream are synced and there is one"
+_PROGRESS = "since 3.4.25, dropped unless the stream has watchers and all of them are synced"
 
 _SLOW_JSON = "converting it would delay other clients; gRPC has no such limit"
 
@@ -48,19 +48,19 @@ DIFFERENCES: tuple[Difference, ...] = (
         "range: lease of a keys-only read",
         "missing",
         dict.fromkeys(("etcd34", "etcd35", "etcd36"), "there"),
-        "since 3.7 answered from the index, which does not know it",
+        "since 3.7, served from the index, which does not store leases",
     ),
-    Difference("watch: negative start_revision", "one reply", {"etcd34": "two replies"}, "since 3.4.38 one reply"),
+    Difference("watch: negative start_revision", "one reply", {"etcd34": "two replies"}, "changed in 3.4.38"),
     Difference(
         "watch: negative start_revision, never compacted",
         "refused",
         {"etcd34": "created"},
-        "since 3.4.38 refused; before, cancelled with compact_revision -1",
+        "refused since 3.4.38; previously cancelled with compact_revision -1",
     ),
     Difference("watch: progress without watchers", "dropped", {"etcd34": "answered"}, _PROGRESS),
     Difference("watch: progress after the last cancel", "dropped", {"etcd34": "answered"}, _PROGRESS),
     Difference("watch: progress with a future watcher", "dropped", {"etcd34": "answered"}, _PROGRESS),
-    Difference("alarm: unknown type", "told", {"etcd35": CRASH}, "3.5 panics when it answers status"),
+    Difference("alarm: unknown type", "told", {"etcd35": CRASH}, "3.5 panics on a status request"),
     Difference("lock: lease ends while waiting", "refused", {"etcd34": "acquired"}, "checked since 3.5"),
     Difference("alarm: header", "filled", {"etcd34": "missing"}, "filled since 3.5"),
     Difference(
@@ -78,29 +78,27 @@ DIFFERENCES: tuple[Difference, ...] = (
             "etcd36": frozenset({"/etcdserverpb.KV/RangeStream"}),
             "etcd37": frozenset(),
         },
-        "older releases answer UNIMPLEMENTED to what came later",
+        "older releases return UNIMPLEMENTED for newer methods",
     ),
-    Difference(
-        "learner: refusal", "FAILED_PRECONDITION", dict.fromkeys(_SINCE_36, "UNAVAILABLE"), "another code since 3.6"
-    ),
+    Difference("learner: refusal", "FAILED_PRECONDITION", dict.fromkeys(_SINCE_36, "UNAVAILABLE"), "changed in 3.6"),
     Difference(
         "learner: snapshot",
         "answered",
         {"etcd34": "refused"},
-        "since 3.5 a learner's state can be saved, too",
+        "allowed since 3.5",
     ),
     Difference(
         "downgrade: begin",
         "INVALID_ARGUMENT",
         {"etcd34": "UNIMPLEMENTED", **dict.fromkeys(("etcd35", "etcd36", "etcd37"), "accepted")},
-        "there is no older format to which it could lead",
+        "there is no older format to downgrade to",
         ("/etcdserverpb.Maintenance/Downgrade",),
     ),
     Difference(
         "hash: after a change of roles",
         "same",
         dict.fromkeys(_ALL, "different"),
-        "it covers only the keys, like HashKV",
+        "the hash covers only the keys, like HashKV",
         ("/etcdserverpb.Maintenance/Hash",),
     ),
     Difference(
@@ -110,14 +108,12 @@ DIFFERENCES: tuple[Difference, ...] = (
         "etcd hashes all keys during each compaction, which would take too long in Python",
         ("/etcdserverpb.Maintenance/HashKV",),
     ),
-    Difference("http: addresses of its own", "served", {"etcd34": CRASH}, "3.4.23 does not know the settings"),
+    Difference("http: addresses of its own", "served", {"etcd34": CRASH}, "3.4.23 does not have these flags"),
     Difference("http: /livez and /readyz", "served", {"etcd34": "missing"}, "served since 3.4.29"),
     Difference(
-        "http: fields of an error", "code, message", dict.fromkeys(_SINCE_36, "code, error, message"), "fewer since 3.6"
+        "http: fields of an error", "code, message", dict.fromkeys(_SINCE_36, "code, error, message"), "changed in 3.6"
     ),
-    Difference(
-        "http: unknown URL, GET of a call", "404, 501", dict.fromkeys(_SINCE_36, "404, 405"), "another status since 3.6"
-    ),
+    Difference("http: unknown URL, GET of a call", "404, 501", dict.fromkeys(_SINCE_36, "404, 405"), "changed in 3.6"),
     Difference(
         "http: web page, loopback address",
         "refused",
@@ -129,7 +125,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         "http: malformed request of a stream",
         "refused",
         dict.fromkeys(_ALL, "ignored"),
-        "the client learns what is wrong, instead of waiting for an answer",
+        "the client gets an error instead of waiting for a response",
         ("/v3/…",),
     ),
     *(

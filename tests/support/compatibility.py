@@ -18,29 +18,29 @@ PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 _TEXT = """\
 # Compatibility with etcd
 
-The server behaves like etcd 3.7, with the exceptions on this page. `python -m tests.support.compatibility` writes the
-page from the tables that the project's tests check with both servers.
+The server behaves like etcd 3.7, with the exceptions on this page. The page is generated from tables that the test
+suite verifies against both servers.
 
 ## Calls
 
-| service | same | different | not supported |
+| Service | Same | Different | Not supported |
 |---|---|---|---|
 {calls}
 
-gRPC's health service is the same, too. Messages and codes of errors are those of etcd.
+The gRPC health service, error messages and error codes also match etcd's.
 
-RangeStream and Snapshot differ because a connection runs only so many at a time. A connection has
-[more limits](server-behavior.md#connections) that etcd does not have. Defragment is refused while the member
-sends a snapshot. The other differences are [below](#all-differences).
+RangeStream and Snapshot differ because the number of concurrent calls per connection is limited. Connections also have
+[other limits](server-behavior.md#connections) that etcd does not have. Defragment is rejected while the member is
+sending a snapshot. The other differences are [below](#all-differences).
 
 ## HTTP
 
-| path | |
+| Path | Support |
 |---|---|
 {paths}
 
-`/v3/…` is the JSON gateway. It ignores the common name in a client's certificate, where etcd refuses the request. Its
-other differences are [below](#all-differences). These paths need HTTP/1.1, and the pages only answer GET.
+`/v3/…` is the JSON gateway. It ignores the common name in a client's certificate, whereas etcd rejects the request.
+Its other differences are [below](#all-differences). All paths require HTTP/1.1, and the status pages accept only GET.
 
 ## Flags
 
@@ -50,31 +50,30 @@ Different:
 
 {different}
 
-Names with the prefix `experimental-` are accepted, too. The hidden flags of etcd 0.4, which etcd ignores, are not.
+Flags are also accepted with the `experimental-` prefix. The hidden flags of etcd 0.4, which etcd ignores, are not.
 
-[Server flags](server-flags.md) says what the flags mean.
+[Server flags](server-flags.md) describes each flag.
 
 ## All differences
 
 Where releases of etcd differ, the server behaves like the newest one.
 
-| case | coord | other releases of etcd | reason |
+| Case | coord | etcd releases that differ | Reason |
 |---|---|---|---|
 {differences}
 
 ## etcd's own tests
 
-`python -m tests.e2e.etcd_suites --all` runs the suites `common` and `e2e` of etcd 3.7 with this server, and prints how
-many tests of each pass: at the last count 81 of 82 and 165 of 180. Some have tight time limits and need an idle
-machine. These fail:
+`python -m tests.e2e.etcd_suites --all` runs etcd 3.7's `common` and `e2e` suites against this server. At the last
+count, 81 of 82 and 165 of 180 tests passed. Some have tight time limits and need an idle machine. These tests fail:
 
-| tests | reason |
+| Tests | Reason |
 |---|---|
 {failing}
 
-Tests that skip themselves are not counted. Neither are these, which only etcd can pass:
+The counts exclude skipped tests and the following ones, which only etcd can pass:
 
-| tests | reason |
+| Tests | Reason |
 |---|---|
 {not_applicable}
 """
@@ -95,13 +94,13 @@ _MISSING = {"/debug/pprof"}
 
 _SUPPORT = {
     Support.SET: "Same",
-    Support.ACCEPTED: "Accepted without effect, and with a warning unless they have their default",
-    Support.REFUSED: "Not supported, and refused unless they have their default",
+    Support.ACCEPTED: "Ignored, with a warning if set to a non-default value",
+    Support.REFUSED: "Not supported, and rejected if set to a non-default value",
 }
 _EXPLAINED_IN_TEXT = (DEFRAGMENT, KV_RANGE_STREAM, SNAPSHOT)
 _DIFFERENT_FLAGS = {
-    **dict.fromkeys(("cors", "host-whitelist", "enable-v2"), "another default on loopback addresses"),
-    "max-concurrent-streams": "10,000 by default, where etcd has no limit",
+    **dict.fromkeys(("cors", "host-whitelist", "enable-v2"), "a different default on loopback addresses"),
+    "max-concurrent-streams": "10,000 by default, whereas etcd has no limit",
     **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
     "cipher-suites": "no suites with RC4 or 3DES",
     "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
@@ -156,10 +155,10 @@ def _flags() -> Iterator[str]:
 def _difference(each: Difference) -> str:
     def shown(answer: object) -> str:
         if isinstance(answer, frozenset):
-            return f"{len(answer)} methods"
-        return "the process dies" if answer is CRASH else str(answer)
+            return ", ".join(sorted(path.rpartition("/")[2] for path in answer)) or "none"
+        return "crashes" if answer is CRASH else str(answer)
 
-    others = ", ".join(f"{kind[4]}.{kind[5]} {shown(answer)}" for kind, answer in each.others.items())
+    others = "; ".join(f"{kind[4]}.{kind[5]}: {shown(answer)}" for kind, answer in each.others.items())
     return _row(each.case, shown(each.bundled), others, each.why)
 
 
