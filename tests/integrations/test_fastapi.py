@@ -83,7 +83,7 @@ def test_the_lifespan_leaves_the_programs_client_open(chosen):
 def test_without_a_lifespan_the_error_says_what_to_do():
     bound, app = make()
     app.add_route("/ready", bound.ready)
-    with pytest.raises(coord.UsageError, match=r"lifespan=coord\.lifespan"):
+    with pytest.raises(coord.UsageError, match=r"lifespan=coordinator\.lifespan"):
         TestClient(app).get("/ready")
 
 
