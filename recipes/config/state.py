@@ -112,7 +112,7 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
             self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, rollout=rollout)
             if before.error is None or str(before.error) != str(error):
                 prefix = self._keys.prefix.decode(errors="replace")
-                logger.error("the configuration under %r is invalid and was not applied: %s", prefix, error)
+                logger.error("the configuration %r is invalid and was not applied: %s", prefix, error)
         else:
             self.snapshot = ConfigState(
                 built.value, True, texts, built.origins, revision, items, revision, rollout=rollout

@@ -73,7 +73,7 @@ def test_an_invalid_state_is_reported_and_not_shown(
         assert opened.current == Settings(5)
         server.server.put(b"/app/name", b"x")
         assert catch_up(opened) == [], "the same error is reported once"
-        assert len(caplog.records) == 1
+        assert caplog.messages == ["the configuration '/app/' is invalid and was not applied: level is too large"]
         server.server.put(b"/app/level", b"5")
         (reported,) = catch_up(opened)
         assert (reported.fields, reported.error, opened.error) == (("name",), None, None)
