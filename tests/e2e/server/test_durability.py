@@ -101,6 +101,7 @@ def write_unique_keys(endpoint: str, acknowledged: list[bytes], stop: threading.
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300 + 60 * KILLS)
 def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_are_killed() -> None:
     chance, acknowledged = random.Random(SEED), list[bytes]()
     with running_cluster("bundled", flags=[*QUICK, "--snapshot-count=200"]) as members:
