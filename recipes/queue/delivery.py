@@ -30,12 +30,10 @@ class Received(list[J]):
 
     done = 0
 
-    def drain(self) -> list[tuple[J, bool]]:
-        """Remove all jobs and return each with a success flag. The newest `done` jobs count as successful."""
-        outcomes = [(job, position >= len(self) - self.done) for position, job in enumerate(self)]
-        self.clear()
-        self.done = 0
-        return outcomes
+    def drain(self) -> list[J]:
+        """Remove and return all jobs."""
+        jobs, self[:], self.done = list(self), [], 0
+        return jobs
 
 
 class Delivery(Generic[J]):

@@ -170,8 +170,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         """Acknowledge the job that the current thread or task has received from `get`.
 
         Several outstanding jobs are acknowledged together, once this method has been called for each of them. If `get`
-        is called again before then, the calls made so far apply to the newest jobs, and the older jobs are requeued as
-        failed.
+        is called again before then, it is unclear which jobs have finished, so `get` requeues all of them and raises
+        `UsageError`.
 
         In asyncio the request is sent in the background, and awaiting the result is optional.
 
@@ -183,8 +183,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         if not (jobs := self._unfinished()):
             raise UsageError("task_done() called too many times, or from a different thread or task than get()")
         jobs.done += 1
-        outcomes = jobs.drain() if jobs.done == len(jobs) else []
-        return async_start_call(self._client._backend, partial(self._settle, outcomes))
+        finished = jobs.drain() if jobs.done == len(jobs) else []
+        return async_start_call(self._client._backend, partial(self._settle, finished, succeeded=True))
 
     async def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -331,18 +331,22 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
 
     async def _get(self, unfinished: Received[AsyncJob], timeout: Duration | None) -> Any:
         if unfinished.done:
-            with suppress(CoordError):  # these jobs are redelivered, so this call need not fail
-                await self._settle(unfinished.drain())
+            with suppress(CoordError):  # the jobs are redelivered even if the requests fail
+                await self._settle(unfinished.drain(), succeeded=False)
+            raise UsageError(
+                "task_done() was called for only some of the outstanding jobs, so all of them were requeued; "
+                "call it once for every get(), or use take() to prefetch or reject jobs"
+            )
         job = await self._take(timeout)
         item = job.item
         unfinished.append(job)
         return item
 
     @staticmethod
-    async def _settle(outcomes: list[tuple[AsyncJob, bool]]) -> None:
-        """Acknowledge the jobs that succeeded and requeue the others, then raise the first error."""
+    async def _settle(jobs: list[AsyncJob], *, succeeded: bool) -> None:
+        """Acknowledge or requeue the jobs, then raise the first error."""
         errors = []
-        for job, succeeded in outcomes:
+        for job in jobs:
             try:
                 async with job:  # unlike ack(), this releases the job even if the request fails
                     if not succeeded:

@@ -35,7 +35,7 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
             write(engine, old)  # no other owner has written yet
             write(engine, new)
             write(engine, new)
-            with pytest.raises(LockLost, match="a later owner has written") as caught:
+            with pytest.raises(LockLost, match="a later owner has already written") as caught:
                 write(engine, old)
             assert (caught.value.name, caught.value.fence) == ("stock", old.fence)
             with engine.connect() as connection:

@@ -172,8 +172,8 @@ class Queue(Named, Delivery[Job]):
         """Acknowledge the job that the current thread or task has received from `get`.
 
         Several outstanding jobs are acknowledged together, once this method has been called for each of them. If `get`
-        is called again before then, the calls made so far apply to the newest jobs, and the older jobs are requeued as
-        failed.
+        is called again before then, it is unclear which jobs have finished, so `get` requeues all of them and raises
+        `UsageError`.
 
         In asyncio the request is sent in the background, and awaiting the result is optional.
 
@@ -185,8 +185,8 @@ class Queue(Named, Delivery[Job]):
         if not (jobs := self._unfinished()):
             raise UsageError("task_done() called too many times, or from a different thread or task than get()")
         jobs.done += 1
-        outcomes = jobs.drain() if jobs.done == len(jobs) else []
-        return start_call(self._client._backend, partial(self._settle, outcomes))
+        finished = jobs.drain() if jobs.done == len(jobs) else []
+        return start_call(self._client._backend, partial(self._settle, finished, succeeded=True))
 
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -333,18 +333,22 @@ class Queue(Named, Delivery[Job]):
 
     def _get(self, unfinished: Received[Job], timeout: Duration | None) -> Any:
         if unfinished.done:
-            with suppress(CoordError):  # these jobs are redelivered, so this call need not fail
-                self._settle(unfinished.drain())
+            with suppress(CoordError):  # the jobs are redelivered even if the requests fail
+                self._settle(unfinished.drain(), succeeded=False)
+            raise UsageError(
+                "task_done() was called for only some of the outstanding jobs, so all of them were requeued; "
+                "call it once for every get(), or use take() to prefetch or reject jobs"
+            )
         job = self._take(timeout)
         item = job.item
         unfinished.append(job)
         return item
 
     @staticmethod
-    def _settle(outcomes: list[tuple[Job, bool]]) -> None:
-        """Acknowledge the jobs that succeeded and requeue the others, then raise the first error."""
+    def _settle(jobs: list[Job], *, succeeded: bool) -> None:
+        """Acknowledge or requeue the jobs, then raise the first error."""
         errors = []
-        for job, succeeded in outcomes:
+        for job in jobs:
             try:
                 with job:  # unlike ack(), this releases the job even if the request fails
                     if not succeeded:

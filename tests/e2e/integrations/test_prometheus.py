@@ -151,7 +151,7 @@ def test_server_restarted(server: ServerProcess, client: coord.Client, home: Pat
             assert monitor.targets().keys() == {("http", shop), ("file", shop)}
         server.start()
         with client.register("shop", "127.0.0.1:1"):
-            until(lambda: found(discovery) == [shop, "127.0.0.1:1"], "both instances")
+            until(lambda: sorted(found(discovery)) == ["127.0.0.1:1", shop], "both instances")
 
 
 def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:

@@ -76,7 +76,7 @@ def test_works(engine: Engine, client: coord.Client) -> None:
     client.lease.revoke(old.lease)
     with client.lock("stock") as new:
         write(engine, new, "second")
-        with pytest.raises(LockLost, match="a later owner has written"):
+        with pytest.raises(LockLost, match="a later owner has already written"):
             write(engine, old, "late")
         assert writer_of(engine) == "second"
 

@@ -29,13 +29,14 @@ def test_a_batch_is_acknowledged_only_when_it_is_complete(place: Place) -> None:
     assert drain(other) == [0, 1]
 
 
-def test_a_job_whose_task_done_was_skipped_is_retried(place: Place) -> None:
-    mail = mail_queue(place, "fails", "succeeds")
-    assert [mail.get(), mail.get()] == ["fails", "succeeds"]
+def test_no_job_is_lost_if_task_done_is_ambiguous(place: Place) -> None:
+    """The same calls can mean that the first job failed, or that the second one was only prefetched."""
+    mail = mail_queue(place, "first", "second")
+    assert [mail.get(), mail.get()] == ["first", "second"]
     mail.task_done()
-    assert mail.get_nowait() == "fails"
-    mail.task_done()
-    assert mail.depth().total == 0
+    with pytest.raises(coord.UsageError, match="only some"):
+        mail.get()
+    assert drain(mail) == ["first", "second"]
 
 
 def test_join_waits_for_jobs_in_progress(place: Place) -> None:
