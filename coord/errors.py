@@ -50,8 +50,8 @@ CoordError
 Every exception has two class attributes: ``retryable`` is True if the same call may succeed when retried, and
 ``outcome_known`` is False if a write may or may not have been applied.
 
-`Unavailable`, `CallTimeout` and `OutcomeUnknown` are transient: calls that wait for a lock, a job or a change keep
-waiting through them. Other errors are raised immediately.
+`Unavailable`, `CallTimeout` and `OutcomeUnknown` are transient: calls that wait for a lock, a job or a change retry
+on them. Other errors are raised immediately.
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ class LossyFile:
             self._file_data.size = max(size, self._file_data.size or 0)
 
     def close(self) -> None:
-        """Do nothing. The kernel also keeps unsynced data of a closed file, and a power failure still loses it."""
+        """Do nothing. Closing a file does not sync it, so its unsynced data is still lost on power failure."""
 
 
 class LossyFiles:

@@ -68,7 +68,7 @@ class Driver(Inbox):
         self._error = error
 
     def do(self, step: Callable[[], Any], now: float) -> list[Any]:
-        machine, self._done = self.machine, []
+        machine, self._done, self._error = self.machine, [], None
         before = list(machine.watchers)
         try:
             self._done += filter(None, [step()])

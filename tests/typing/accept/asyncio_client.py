@@ -31,7 +31,7 @@ async def work() -> None:
         share.report(1.5)
     assert_type((await aio.progress("import").status()).done, float)
     async for event in aio.monitor("workers").changes():
-        assert_type(event.members, tuple[PartyMember, ...])
+        assert_type(event.member, PartyMember)
     async with aio.queue("mail").take() as job:
         assert_type(job.attempts, int)
     taken = await aio.queue("mail").take(timeout=0)
