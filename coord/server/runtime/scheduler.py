@@ -22,7 +22,11 @@ TURN_BUDGET: Final = 2 * STEP
 _WAIT_SECONDS: Final = 0.01
 
 APPLY: Final = "apply"
-"""The lane that applies committed entries. It gets every other step, however many other lanes there are."""
+"""The lane that applies committed entries."""
+
+_APPLY_STEPS: Final = 4
+"""How many steps `APPLY` gets for each step of any other lane. Every write waits for it: with equal shares, a single
+client that kept counting the keys of a large delete doubled the latency of all writes."""
 
 
 class Job(Pending[T]):
@@ -67,7 +71,7 @@ class Scheduler:
         self._refilled_at = 0
         self._lanes: dict[object, deque[Job[Any]]] = {}
         self._runnable: deque[object] = deque()
-        self._previous_lane: object = None
+        self._apply_streak = 0
         self._scheduled = False
         self._stopped = False
 
@@ -146,7 +150,7 @@ class Scheduler:
 
     def _enqueue(self, lane: object) -> None:
         if lane is APPLY:
-            self._runnable.insert(int(self._previous_lane is APPLY), lane)
+            self._runnable.insert(int(self._apply_streak >= _APPLY_STEPS), lane)
         else:
             self._runnable.append(lane)
 
@@ -157,7 +161,8 @@ class Scheduler:
     def _run_lanes(self) -> None:
         self._scheduled = False
         while self._runnable and not self.exhausted:
-            lane = self._previous_lane = self._runnable.popleft()
+            lane = self._runnable.popleft()
+            self._apply_streak = self._apply_streak + 1 if lane is APPLY else 0
             jobs = self._lanes[lane]
             if not self._advance(jobs[0]):
                 self._loop.call_later(_WAIT_SECONDS, self._resume, lane)

@@ -173,7 +173,7 @@ def scan(
             yield 2 + len(keys) // 4, [(each, live[each][:REVISION_KEY_LEN]) for each in keys]
         else:
             keys, find = index.select_with_deleted(key, end, size), index.find
-            yield 2 + len(keys), [(each, stored) for each in keys if (stored := find(each, revision)) is not None]
+            yield 2 + 2 * len(keys), [(each, stored) for each in keys if (stored := find(each, revision)) is not None]
         if len(keys) < size:
             return
         key, size = keys[-1] + b"\0", SLICE

@@ -110,7 +110,7 @@ def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_
                 writers.callback(Worker(partial(write_unique_keys, member.endpoint, acknowledged)).stop)
             for kill in range(KILLS):
                 leader, enough = leader_of(members), len(acknowledged) + chance.randrange(50, 300)
-                until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called at once
+                until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called immediately
                 victims = [leader, *(member for member in members if member is not leader)][: 1 + kill % 3]
                 for member in victims:
                     member.signal(signal.SIGKILL)

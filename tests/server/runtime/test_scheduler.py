@@ -42,13 +42,13 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
 
 
 @on_loop
-async def test_lanes_take_turns_and_apply_gets_every_second_step() -> None:
+async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
     scheduler, taken = Scheduler(asyncio.get_running_loop()), list[str]()
     scheduler.start(work("w", taken, [WAIT]))
     jobs = [scheduler.start(work(name, taken), lane) for name, lane in (("a", 1), ("b", 1), ("c", 2))]
-    scheduler.start(work("!", taken, [STEP] * 4), APPLY)
+    scheduler.start(work("!", taken, [STEP] * 10), APPLY)
     assert [await job for job in jobs] == ["a", "b", "c"]
-    assert "".join(taken) == "!w!a!c!acbb"
+    assert "".join(taken) == "!!!!w!!!!a!!cacbb"
     with pytest.raises(Refused):
         await scheduler.start(work("refused", taken))
 
