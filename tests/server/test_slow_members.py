@@ -79,6 +79,22 @@ def test_a_leader_whose_database_stalls_transfers_leadership(tmp_path: Path, mon
     run(tmp_path, scenario)
 
 
+def test_renewals_do_not_wait_for_the_leaders_disk(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        replica, log_writer = leader.member.replica, leader.member._log_writer
+        await put(leader)
+        await until(lambda: replica.idle)
+        with patch.object(log_writer, "persist", return_value=False) as persist:
+            written = write(leader, b"k")
+            await until(lambda: persist.called)
+            await replica.confirm_leader()
+        if log_writer.persist(*persist.call_args.args):
+            persist.call_args.args[1]()
+        await written
+
+    run(tmp_path, scenario)
+
+
 def test_forwarded_writes_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
         monkeypatch.setattr(proposals, "IN_FLIGHT_BYTES", 2500)

@@ -31,7 +31,7 @@ from coord.server.member.proposals import ForwardedProposals, PendingRequests, P
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.reads import ReadIndexQueue
 from coord.server.peers.identity import MemberIdentity
-from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Entry, Ready
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Entry, ReadState, Ready
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.pending import Chained, Pending, after
@@ -355,8 +355,10 @@ class Replica:
             self._handle_ready(ready)
             if not self._writing:
                 self._finish_batch(ready)
-        if self._writing and (messages := self._consensus.take_messages()):
-            self.send(messages)  # a slow disk must not delay heartbeats
+        if self._writing:  # a slow disk must not delay heartbeats or lease renewals
+            self._receive_read_states(self._consensus.take_read_states())
+            if messages := self._consensus.take_messages():
+                self.send(messages)
         if not self._apply_scheduled and (self._committed or self._reads or self._stopping):
             if not self.scheduler.exhausted:
                 self.scheduler.charge(self._apply_slice())
@@ -389,13 +391,15 @@ class Replica:
                 self._consensus.defer_changes(True)
         if ready.snapshot is not None:
             self._restoring = Pending()
-        if ready.read_states:
-            self._reads.receive(ready.read_states, self._loop.time())
         if ready.soft_state is not None:
             self._reads.retry(self._loop.time(), now_due=True)
             for call in self.on_role_change:
                 call()
-        if ready.read_states:
+        self._receive_read_states(ready.read_states)
+
+    def _receive_read_states(self, states: list[ReadState]) -> None:
+        if states:
+            self._reads.receive(states, self._loop.time())
             for request_id in self._reads.pop_ready(0):  # reads from `confirm_leader`
                 self._release(request_id)
 

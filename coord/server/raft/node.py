@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from coord.server.raft import election, membership, reading, receiving, replication, roles
 from coord.server.raft.configuration import ConfChange
-from coord.server.raft.consensus import NORMAL, ConfState, HardState, Ready, Role, SoftState
+from coord.server.raft.consensus import NORMAL, ConfState, HardState, ReadState, Ready, Role, SoftState
 from coord.server.raft.core import Core
 from coord.server.raft.log import Storage
 from coord.server.raft.messages import Kind, Message
@@ -237,6 +237,11 @@ class RaftNode:
         self._build_messages()
         messages, self._core.messages = self._core.messages, []
         return messages
+
+    def take_read_states(self) -> list[ReadState]:
+        """Like `take_messages`, for confirmed reads. Their indexes are committed, so they need no local write."""
+        states, self._core.read_states = self._core.read_states, []
+        return states
 
     def advance(self) -> None:
         """Signal that the current batch has been persisted and sent, and its committed entries handed off.
