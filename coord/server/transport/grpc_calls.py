@@ -1,6 +1,7 @@
 """The unary and streaming calls of one gRPC connection."""
 
 import asyncio
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter
@@ -297,13 +298,13 @@ class _StreamingCall(_Call):
         self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
         self._start(context)
 
+    @abstractmethod
     def _start(self, context: Context) -> None:
         """Start handling the call."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _wake(self) -> None:
         """React to new input."""
-        raise NotImplementedError
 
     def data_received(self, data: bytes) -> None:
         """Buffer the bytes until the handler reads a request."""
