@@ -153,13 +153,11 @@ def test_the_command_is_ended_before_the_lease_expires(
     with coord("--endpoints", server.endpoint, "lock", "--ttl", "4", "gone", "--", "sh", "-c", stubborn) as holder:
         holder.wait_for("in a")
         server.kill()
-        killed = time.monotonic()
+        # Its lease lives for four seconds after the last renewal, which was before the kill.
+        until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
         assert holder.end(20) == 76, holder.text
         assert not holder.text.endswith("was lost: "), "it says how, or that it is not lost yet"
         assert mark.exists(), "the command was not asked to end first"
-        assert not processes_under("gone")
-        # Its lease lives for four seconds after the last renewal, which was before the kill.
-        assert time.monotonic() - killed < 4 + 2
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
