@@ -68,7 +68,7 @@ class Driver(Inbox):
         self._error = error
 
     def do(self, step: Callable[[], Any], now: float) -> list[Any]:
-        machine, self._done, self._error = self.machine, [], None
+        machine, self._done = self.machine, []
         before = list(machine.watchers)
         try:
             self._done += filter(None, [step()])
@@ -84,6 +84,7 @@ class Driver(Inbox):
         if not self.open:
             self.due = machine.retry_at if machine.watchers else None
         self._done += [Fail(token, self._error) for token in before if self._error and token not in machine.watchers]
+        self._error = None
         while machine.outgoing:
             request = machine.outgoing.popleft()
             create = request.create_request
