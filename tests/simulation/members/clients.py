@@ -74,7 +74,10 @@ class Clients:
             await workload()
         except Refused as refused:
             self.counts["failed requests"] += 1
-            require(not self.calm or refused.status == statuses.TOO_MANY_REQUESTS, f"a request failed: {refused}")
+            # Even without faults, a short log can make a member install a snapshot, which fails its pending writes.
+            interrupted = refused.status == statuses.TIMED_OUT and self.counts["snapshots"] > 0
+            expected = interrupted or refused.status == statuses.TOO_MANY_REQUESTS
+            require(not self.calm or expected, f"a request failed: {refused}")
 
     async def call(self, method: Method, request: Any, host: str = "") -> Any:
         """Make a call that must be linearizable: it cannot return a revision older than one that was seen before."""

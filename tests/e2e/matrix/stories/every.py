@@ -53,7 +53,8 @@ class Every(Story):
         for actor in actors:
             self._leaves(actor)
         until(lambda: not self._places(cast), "no places")
-        assert len(cast.keys()) == 5
+        assert len(cast.keys(f"coord/every/{cast.name}/runs/")) == 5
+        assert len(cast.keys()) == 5 + 1, "only the runs and the schedule remain"
 
     def holder_killed(self, cast: Cast) -> None:
         """The other process takes over when the lease expires."""
