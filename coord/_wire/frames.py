@@ -84,7 +84,7 @@ _REQUEST_DATA = struct.Struct(">HBBBLBL")
 def frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
     """Encode a frame."""
     size = len(payload)
-    return b"".join((HEAD.pack(size >> 8, size & 0xFF, kind, flags, stream_id), payload))
+    return HEAD.pack(size >> 8, size & 0xFF, kind, flags, stream_id) + payload
 
 
 def call_headers(
@@ -127,22 +127,15 @@ def request(stream_id: int, headers: bytes, message: bytes) -> bytes:
 def answer(stream_id: int, message: bytes) -> bytes:
     """Encode a complete successful response: headers, message and trailers."""
     size = len(message) + PREFIX_BYTES
-    return b"".join(
-        (
-            _ANSWER.pack(
-                *(_START_HEAD, stream_id, _STARTED),
-                *(size >> 8, size & 0xFF, DATA, 0, stream_id),
-                *(0, size - PREFIX_BYTES),
-            ),
-            message,
-            _ANSWER_END.pack(_END_HEAD, stream_id, _ENDED_WELL),
-        )
+    head = _ANSWER.pack(
+        _START_HEAD, stream_id, _STARTED, size >> 8, size & 0xFF, DATA, 0, stream_id, 0, size - PREFIX_BYTES
     )
+    return head + message + _ANSWER_END.pack(_END_HEAD, stream_id, _ENDED_WELL)
 
 
 def start(stream_id: int) -> bytes:
     """Encode the headers of a response."""
-    return frame(HEADERS, END_HEADERS, stream_id, _STARTED)
+    return _START_HEAD + NUMBER.pack(stream_id) + _STARTED
 
 
 def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int = 200) -> bytes:

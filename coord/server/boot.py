@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.identity import MemberIdentity, encode_identity
+from coord.server.raft.consensus import total_size
 from coord.server.runtime.metrics import Metrics
 from coord.server.snapshot.receive import IncomingSnapshot
 from coord.server.state.machine import StateMachine
@@ -177,7 +179,7 @@ def _assemble(
     log_writer: LogWriter = MemoryLogWriter(metrics)
     disk = None
     if storage is not None:
-        recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
+        recovered_bytes = total_size(recovered.entries)
         log_writer = WalWriter(storage.wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
         flusher = Flusher(
             loop,
@@ -277,7 +279,7 @@ def _make_admission(
         log_writer,
         limits,
         lagging=lambda: disk is not None and (disk.backend.lagging or disk.flusher.lagging),
-        alarmed=lambda: bool(state.alarms) and state.alarms.is_set(NOSPACE),
+        alarmed=partial(state.alarms.is_set, NOSPACE),
         over_quota=quota.exceeded_by if config.quota_bytes else lambda body: False,
         on_no_space=raise_alarm,
     )

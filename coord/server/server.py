@@ -249,7 +249,7 @@ class Server:
             rows,
             slow_seconds=config.warning_unary_ms / 1000,
             leaderless=lambda: not replica.leader or network.disk_hangs,
-            learner=lambda: member.state.members.is_learner(member.identity.member_id),
+            learner=partial(member.state.members.is_learner, member.identity.member_id),
         )
 
         def switch_auth() -> None:

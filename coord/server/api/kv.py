@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from coord._wire import methods, rpc_pb2
@@ -24,6 +26,12 @@ from coord.server.transport.grpc_calls import is_congested, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Row, Rule
 
 T = TypeVar("T")
+
+_SMALL_TXN_KEYS = 3
+_INDEXED_TARGETS = frozenset((rpc_pb2.Compare.VERSION, rpc_pb2.Compare.CREATE, rpc_pb2.Compare.MOD))
+_RANGE_END = attrgetter("range_end")
+_TARGET = attrgetter("target")
+_SERIALIZABLE = attrgetter("serializable")
 
 
 def _range_stream_slots() -> asyncio.Semaphore:
@@ -71,6 +79,10 @@ class KvApi:
         Raises:
             Refused: If the request is invalid, or its revision is not available.
         """
+        if len(request.ListFields()) == 1 and (key := request.key) and not self._auth.enabled:
+            if (barrier := self._replica.read_barrier()) is None:
+                return self._state.get(key)
+            return Chained(barrier, partial(self._read, ctx, request))
         check_range(request)
         barrier = None if request.serializable else self._replica.read_barrier()
         if barrier is None and not request.range_end and not self._auth.enabled:
@@ -80,10 +92,16 @@ class KvApi:
     def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
-        if request.range_end or self._scheduler.exhausted or is_congested(ctx.call):
+        if request.range_end or self._must_wait(ctx):
             found = self._run(ctx, self._state.range_steps(request), large=is_large(self._store, request))
             return b"".join(found) if isinstance(found, list) else found
-        response = self._state.range(request)
+        return self._charged(self._state.range(request))
+
+    def _must_wait(self, ctx: Context) -> bool:
+        """Return whether even a small read must go through the scheduler."""
+        return self._scheduler.exhausted or is_congested(ctx.call)
+
+    def _charged(self, response: bytes) -> bytes:
         if len(response) > UNIT_BYTES:
             self._scheduler.charge(len(response) // UNIT_BYTES)
         return response
@@ -117,8 +135,13 @@ class KvApi:
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
         """
-        self._check(check_put, request, put=request)
-        return self._propose(ctx, self._auth.check_put, request, put=request)
+        try:
+            check_put(request)
+        except Refused as refused:
+            raise self._invalid(refused, put=request) from None
+        if self._auth.enabled:
+            return self._propose_if_permitted(ctx.identity, self._auth.check_put, request, put=request)
+        return self._replica.propose_for(ctx.identity, put=request)
 
     def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Any:
         """Delete keys.
@@ -127,12 +150,12 @@ class KvApi:
             Refused: If the request is invalid or cannot be accepted now.
         """
         check_delete(request)
-        return self._propose(ctx, self._auth.check_delete, request, delete_range=request)
+        if self._auth.enabled:
+            return self._propose_if_permitted(ctx.identity, self._auth.check_delete, request, delete_range=request)
+        return self._replica.propose_for(ctx.identity, delete_range=request)
 
-    def _propose(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Any:
-        replica, caller = self._replica, ctx.identity
-        if not self._auth.enabled:
-            return replica.propose_for(caller, **body)
+    def _propose_if_permitted(self, caller: Caller, check: Callable[[Caller, T], None], request: T, **body: Any) -> Any:
+        replica = self._replica
         return when_permitted(replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body))
 
     def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
@@ -141,23 +164,33 @@ class KvApi:
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
         """
+        if not self._auth.enabled:
+            return self._txn(ctx, request)
         # Unlike in etcd, permissions come first: validating a large transaction takes a tenth of a second.
         return when_permitted(
             self._replica, lambda: self._auth.check_txn(ctx.identity, request), lambda: self._txn(ctx, request)
         )
 
     def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
-        self._check(lambda txn: check_txn(txn, self._max_txn_ops), request, txn=request)
+        try:
+            check_txn(request, self._max_txn_ops)
+        except Refused as refused:
+            raise self._invalid(refused, txn=request) from None
         reads = readonly_ranges(request)
         if reads is None:
             return self._replica.propose_for(ctx.identity, txn=request)
-        barrier = None if all(each.serializable for each in reads) else self._replica.read_barrier()
-        return after(barrier, lambda: self._read_txn(ctx, request, reads))
+        barrier = None if all(map(_SERIALIZABLE, reads)) else self._replica.read_barrier()
+        if barrier is None:
+            return self._read_txn(ctx, request, reads)
+        return Chained(barrier, partial(self._read_txn, ctx, request, reads))
 
     def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest, reads: list[rpc_pb2.RangeRequest]) -> Any:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
-        large = any([each.range_end for each in request.compare[:]] + [is_large(self._store, each) for each in reads])
+        compares = request.compare[:]
+        if _is_small(compares, reads) and not self._must_wait(ctx):
+            return self._charged(self._state.read_txn(request))
+        large = any(each.range_end for each in compares) or any(is_large(self._store, each) for each in reads)
         return self._run(ctx, self._state.read_txn_steps(request), large=large)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:
@@ -174,17 +207,19 @@ class KvApi:
     def _when_deleted(self, revision: int, response: Any) -> Pending[Any]:
         return self._compaction_finished(revision).map(lambda _: response)
 
-    def _check(self, check: Callable[[T], None], request: T, **body: Any) -> None:
-        """Run `check`, but report a full database before an invalid request, as etcd does.
+    def _invalid(self, refused: Refused, **body: Any) -> Refused:
+        """Return the error for an invalid request. A full database takes precedence, as in etcd.
 
         Skipped when authentication is enabled: this raises an alarm, and the caller may lack write permission.
         """
-        try:
-            check(request)
-        except Refused:
-            if not self._auth.enabled and self._replica.admission.over_quota(body):
-                raise Refused(NO_SPACE) from None
-            raise
+        return Refused(NO_SPACE) if not self._auth.enabled and self._replica.admission.over_quota(body) else refused
+
+
+def _is_small(compares: list[rpc_pb2.Compare], reads: list[rpc_pb2.RangeRequest]) -> bool:
+    """Return whether a transaction costs about as much as reading one key. Comparing a large value does not."""
+    parts = [*compares, *reads]
+    few_keys = len(parts) <= _SMALL_TXN_KEYS and not any(map(_RANGE_END, parts))
+    return few_keys and _INDEXED_TARGETS.issuperset(map(_TARGET, compares))
 
 
 def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:

@@ -64,7 +64,10 @@ def encode(
 
     With `only_in_term`, the command is rejected unless its entry belongs to that term.
     """
-    envelope = Envelope(version=VERSION, request_id=request_id, member_id=member_id, **body)
+    envelope = Envelope()  # passing the fields to the constructor takes more than twice as long
+    envelope.version, envelope.request_id, envelope.member_id = VERSION, request_id, member_id
+    for field, message in body.items():
+        getattr(envelope, field).MergeFromString(message.SerializeToString())
     if user:
         envelope.user = user
         envelope.auth_revision = auth_revision

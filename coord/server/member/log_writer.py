@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from coord.server.raft.consensus import HardState, Ready, SnapshotMetadata
+from coord.server.raft.consensus import HardState, Ready, SnapshotMetadata, total_size
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.workers import WorkerThread
 from coord.server.storage.wal.log import Wal
@@ -87,7 +87,7 @@ class WalWriter:
         self._metrics.batch_entries.observe(len(ready.entries))
         if ready.snapshot is not None:
             self.bytes_since_snapshot = 0
-        self.bytes_since_snapshot += sum(len(entry.data) for entry in ready.entries)
+        self.bytes_since_snapshot += total_size(ready.entries)
         batch = Wal.encode(ready.hard_state or self._commit, ready.entries, ready.snapshot)
         self._commit = None
 

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeAlias
 
 from coord._wire.statuses import NOT_LEADER, Refused
 from coord.server.member.raft_driver import RaftDriver
-from coord.server.raft.consensus import Entry
+from coord.server.raft.consensus import Entry, total_size
 from coord.server.raft.messages import Kind, Message
 from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import Pending
@@ -238,7 +238,7 @@ class ForwardedProposals:
         """Queue a `PROP` message if there is room. Otherwise its sender will resend it."""
         if self.size <= QUEUED_BYTES:
             self._waiting.append(message)
-            self.size += sum([len(entry.data) for entry in message.entries]) or 1
+            self.size += total_size(message.entries) or 1
 
     def submit(self) -> None:
         """Propose the queued messages. Any that Raft rejects stay queued, since a resend would take longer."""

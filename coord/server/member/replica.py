@@ -197,15 +197,7 @@ class Replica:
         Raises:
             Refused: If the command was not proposed, and never will be.
         """
-        if (waiting := self._check_versions(body)) is not None:
-            again = partial(self.propose, user=user, auth_revision=auth_revision, only_in_term=only_in_term, **body)
-            return Chained(waiting, again)
-        self._admit(body)
-        request_id = self._ids.next()
-        data = commands.encode(request_id, self.identity.member_id, body, user, auth_revision, only_in_term)
-        if commands.too_large(data, request_id, self.limits.request_bytes):
-            raise Refused(statuses.REQUEST_TOO_LARGE)
-        return self._enqueue(request_id, NORMAL, data)
+        return self._propose(body, user, auth_revision, only_in_term)
 
     def propose_for(self, caller: Caller, **body: Any) -> Pending[Any]:
         """Like `propose`, on behalf of a client. Permissions are checked when the command is applied.
@@ -213,7 +205,17 @@ class Replica:
         Raises:
             Refused: See `propose`.
         """
-        return self.propose(user=caller.user, auth_revision=caller.auth_revision, **body)
+        return self._propose(body, caller.user, caller.auth_revision, 0)
+
+    def _propose(self, body: dict[str, Any], user: str, auth_revision: int, only_in_term: int) -> Pending[Any]:
+        if (waiting := self._check_versions(body)) is not None:
+            return Chained(waiting, partial(self._propose, body, user, auth_revision, only_in_term))
+        self._admit(body)
+        request_id = self._ids.next()
+        data = commands.encode(request_id, self.identity.member_id, body, user, auth_revision, only_in_term)
+        if commands.too_large(data, request_id, self.limits.request_bytes):
+            raise Refused(statuses.REQUEST_TOO_LARGE)
+        return self._enqueue(request_id, NORMAL, data)
 
     def propose_change(self, change: MembershipChange) -> Pending[Any]:
         """Change the membership by one member. The `Pending` resolves to the resulting member list.
@@ -330,11 +332,11 @@ class Replica:
         self._processing_scheduled = False
         self._guarded(self._process)
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _guarded(self, work: Callable[..., None], *arguments: Any) -> None:
         if self.failure is not None or self._stopped:
             return
         try:
-            work()
+            work(*arguments)
         except Exception as error:  # noqa: BLE001 - after any unexpected error the state cannot be trusted
             self.fatal(error)
 
@@ -350,7 +352,7 @@ class Replica:
                 self.send(ready.messages)
             if ready.entries or ready.hard_state is not None:
                 self._writing, self._write_began = True, self._loop.time()
-                if self._log_writer.persist(ready, lambda ready=ready: self._persisted(ready)):  # type: ignore[misc]  # mypy cannot infer a default's type
+                if self._log_writer.persist(ready, partial(self._persisted, ready)):
                     self._writing = False
             self._handle_ready(ready)
             if not self._writing:
@@ -369,17 +371,20 @@ class Replica:
     def _submit_queue(self) -> None:
         """Pass the queued proposals to consensus, which combines them into one batch."""
         self._group_commit.reset()
+        if not self._queue:
+            return
         room = min(self._log_writer.batch_bytes, proposals.IN_FLIGHT_BYTES - self._proposals.size)
-        if not self._queue or room <= 0 or self.backlogged:
+        if room <= 0 or self.backlogged:
             return
         if self._log_writer.low_space:
             self._pending.fail(self.admission.no_longer_accepted(self._queue), Refused(statuses.NO_SPACE))
         self._queue = self._proposals.submit(
             self._queue, self._pending, self._loop.time(), room if self._queued_bytes > room else 0
         )
+        self._queued_bytes = 0
         if self._queue:
             self._group_commit.skip_next_delay()
-        self._queued_bytes = sum(len(data) for _, _, data in self._queue)
+            self._queued_bytes = sum(len(data) for _, _, data in self._queue)
 
     def _handle_ready(self, ready: Ready) -> None:
         """Handle the parts of a batch that need not be persisted first."""
@@ -408,7 +413,7 @@ class Replica:
         if self._restoring is not None:
             self._restoring.resolve(ready)
         else:
-            self._guarded(lambda: self._advance(ready))
+            self._guarded(self._advance, ready)
 
     def _advance(self, ready: Ready) -> None:
         self._writing = False
@@ -452,7 +457,7 @@ class Replica:
         self._pending.fail([request_id for request_id, _, _ in self._proposals.take_lost(self.term + 1)], unknown)
         for call in (*self.on_members_changed, *self.after_apply):
             call()
-        self._guarded(lambda: self._advance(ready))
+        self._guarded(self._advance, ready)
 
     # Input from other members and the clock
 

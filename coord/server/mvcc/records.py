@@ -25,12 +25,11 @@ def varint(number: int) -> bytes:
     if 0 <= number < 1 << 28:
         return _VARINT_LOW_BITS[number & 16383] + _SMALL_VARINTS[number >> 14]
     number &= (1 << 64) - 1
-    out = bytearray()
-    while number > 127:
-        out.append(number & 127 | 128)
-        number >>= 7
-    out.append(number)
-    return bytes(out)
+    low = b""
+    while number >= 1 << 14:
+        low += _VARINT_LOW_BITS[number & 16383]
+        number >>= 14
+    return low + _SMALL_VARINTS[number]
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:

@@ -30,7 +30,7 @@ from coord.server.mvcc.records import (
     record_key,
     revision_key,
 )
-from coord.server.runtime.invariant import invariant
+from coord.server.runtime.invariant import InvariantBroken, invariant
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.storage.backend import Backend, Bucket
 
@@ -152,8 +152,8 @@ class Store:
     def fetch(self, rev_key: bytes) -> bytes:
         """Return the record for a revision key from the index."""
         record = self._backend.get(Bucket.KEY, rev_key)
-        invariant(record is not None, "a record in the index is missing from the backend", revision=rev_key.hex())
-        assert record is not None
+        if record is None:
+            raise InvariantBroken(f"a record in the index is missing from the backend (revision={rev_key.hex()})")
         return record
 
     def fetch_batches(self, rev_keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:

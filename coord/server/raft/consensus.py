@@ -19,9 +19,11 @@ Source: etcd-io/raft doc.go and node.go. The implementation is `coord.server.raf
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 NORMAL = 0
 CONF_CHANGE = 1
@@ -37,8 +39,15 @@ class Entry:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class HardState:
+_DATA = attrgetter("data")
+
+
+def total_size(entries: Iterable[Entry]) -> int:
+    """Return the size of the entries' data in bytes."""
+    return sum(map(len, map(_DATA, entries)))
+
+
+class HardState(NamedTuple):
     """The state that must be persisted in addition to the log entries."""
 
     term: int = 0
@@ -46,7 +55,7 @@ class HardState:
     commit: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadState:
     """The result of `read_index`: the read identified by `token` is linearizable once `index` is applied."""
 
@@ -78,6 +87,8 @@ class Role(Enum):
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
+
+    __hash__ = object.__hash__  # every message is dispatched by role, and `Enum.__hash__` is a Python function
 
 
 @dataclass(frozen=True, slots=True)

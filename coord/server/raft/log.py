@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata
+from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata, total_size
 from coord.server.runtime.invariant import invariant
 
 
@@ -382,9 +382,9 @@ class MemoryStorage:
         offset = entries[0].index - first
         invariant(offset <= len(self._entries), "the log has a gap", first=first, offset=offset)
         if offset < len(self._entries):
-            self._bytes -= _total_size(self._entries[offset:])
+            self._bytes -= total_size(self._entries[offset:])
             del self._entries[offset:]
-        self._bytes += _total_size(entries)
+        self._bytes += total_size(entries)
         self._entries.extend(entries)
 
     def create_snapshot(self, index: int, conf: ConfState) -> SnapshotMetadata:
@@ -410,7 +410,7 @@ class MemoryStorage:
             raise Compacted(index)
         if offset >= len(self._entries):
             raise Unavailable(index)
-        self._bytes -= _total_size(self._entries[1 : offset + 1])
+        self._bytes -= total_size(self._entries[1 : offset + 1])
         del self._entries[:offset]
 
     def install(self, snapshot: SnapshotMetadata) -> None:
@@ -434,7 +434,3 @@ def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
         if size > max_size and count:
             return entries[:count]
     return entries
-
-
-def _total_size(entries: list[Entry]) -> int:
-    return sum([len(entry.data) for entry in entries])

@@ -10,7 +10,7 @@ from coord.server.raft.quorum import quorum_index
 _CONTEXT_BYTES = 8
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadRequest:
     """A read request from member `sender`, identified by `token`."""
 

@@ -5,7 +5,7 @@ Source: the Raft paper §5.3 and §5.4; etcd-io/raft raft.go, tracker/progress.g
 
 from __future__ import annotations
 
-from coord.server.raft.consensus import Entry
+from coord.server.raft.consensus import Entry, total_size
 from coord.server.raft.core import Core
 from coord.server.raft.log import RaftError, SnapshotUnavailable
 from coord.server.raft.messages import Kind
@@ -36,11 +36,8 @@ def release_uncommitted(core: Core, entries: list[Entry]) -> None:
 
     Entries from earlier terms were never counted, so the result is clamped at 0.
     """
-    left = core.uncommitted_size
-    if left:
-        for entry in entries:
-            left -= len(entry.data)
-        core.uncommitted_size = left if left > 0 else 0
+    if core.uncommitted_size:
+        core.uncommitted_size = max(0, core.uncommitted_size - total_size(entries))
 
 
 def broadcast(core: Core) -> None:
@@ -77,7 +74,7 @@ def send_append(core: Core, member: int, progress: Progress, *, allow_empty: boo
         return False
     commit = log.committed
     core.send(Kind.APP, member, index=previous, log_term=previous_term, entries=entries, commit=commit)
-    progress.sent(len(entries), sum(len(entry.data) for entry in entries))
+    progress.sent(len(entries), total_size(entries))
     progress.sent_commit = commit
     return True
 

@@ -17,18 +17,21 @@ _COUNTS = tuple(float(2**n) for n in range(15))
 class Histogram:
     """Counts values in fixed buckets. `bounds` are the upper bounds; an overflow bucket holds all larger values."""
 
-    __slots__ = ("bounds", "count", "counts", "total")
+    __slots__ = ("bounds", "counts", "total")
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
-        self.count = 0
         self.total = 0.0
+
+    @property
+    def count(self) -> int:
+        """The number of values."""
+        return sum(self.counts)
 
     def observe(self, value: float) -> None:
         """Record one value."""
         self.counts[bisect_left(self.bounds, value)] += 1
-        self.count += 1
         self.total += value
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
-from coord.server.runtime.invariant import invariant
+from coord.server.runtime.invariant import InvariantBroken
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -25,7 +25,7 @@ class Pending(Generic[T]):
         self.done = False
         self.error: BaseException | None = None
         self._value: T | None = None
-        self._listeners: list[Callable[[Pending[T]], None]] | None = None
+        self._listeners: tuple[Callable[[Pending[T]], None], ...] = ()
 
     def result(self) -> T:
         """The result.
@@ -34,7 +34,8 @@ class Pending(Generic[T]):
             InvariantBroken: If the result is not ready.
             Exception: The error that was delivered instead.
         """
-        invariant(self.done, "result() was called before the result was ready")
+        if not self.done:
+            raise InvariantBroken("result() was called before the result was ready")
         if self.error is not None:
             raise self.error
         return self._value  # type: ignore[return-value]  # set together with `done`
@@ -43,28 +44,22 @@ class Pending(Generic[T]):
         """Call `listener` with this object when it is done, or immediately if it is already done."""
         if self.done:
             listener(self)
-        elif self._listeners is None:
-            self._listeners = [listener]
         else:
-            self._listeners.append(listener)
+            self._listeners += (listener,)
 
     def resolve(self, value: T) -> None:
         """Set the result. Ignored if already done, since a timeout may have fired first."""
         if not self.done:
-            self._value = value
-            self._finish()
+            self.done, self._value = True, value
+            listeners, self._listeners = self._listeners, ()
+            for listener in listeners:
+                listener(self)
 
     def fail(self, error: BaseException) -> None:
         """Set an exception. Ignored if already done."""
         if not self.done:
             self.error = error
-            self._finish()
-
-    def _finish(self) -> None:
-        self.done = True
-        listeners, self._listeners = self._listeners, None
-        for listener in listeners or ():
-            listener(self)
+            self.resolve(cast(T, None))
 
     def map(self, change: Callable[[T], U]) -> Pending[U]:
         """Return a `Pending` for `change(result)`. It fails if this one fails or `change` raises an exception."""

@@ -61,7 +61,7 @@ class Alarms:
 
     def is_set(self, alarm: int) -> bool:
         """Return whether any member has this alarm."""
-        return any(kind == alarm for kind, _ in self._active)
+        return any(kind == alarm for kind, _ in self._active) if self._active else False
 
     def check(self, kind: str, envelope: Envelope) -> None:
         """Check that no alarm blocks a command.

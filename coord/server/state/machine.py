@@ -67,7 +67,7 @@ class StateMachine:
         self._cluster_id, self._member_id = cluster_id, member_id
         self._term = term
         self._now = now
-        self._header_for = (-1, -1)  # (revision, term) that `_header` was encoded for
+        self._header_revision = self._header_term = -1  # what `_header` was encoded for
         self._header = b""
         self.watch_hub = WatchHub(self.store, self.encode_header, max_response_bytes=max_request_bytes + 512 * 1024)
         self.writer = Writer(self.store, self.lessor)
@@ -195,6 +195,12 @@ class StateMachine:
 
     # --- reads
 
+    def get(self, key: bytes) -> bytes:
+        """Return the encoded RangeResponse for a request that has only a key. This is the most common read."""
+        store = self.store
+        record = store.get_at(key, store.revision) if store.changed else store.get(key)
+        return self.header_field() + ranges.encode_single(record)
+
     def range(self, request: pb.RangeRequest) -> bytes:
         """Return the encoded RangeResponse without yielding. Meant for single keys; see `range_steps`.
 
@@ -222,6 +228,17 @@ class StateMachine:
                     parts.append(part)
                 yield units
         return parts
+
+    def read_txn(self, request: pb.TxnRequest) -> bytes:
+        """Return the encoded TxnResponse without yielding. Meant for a few single keys; see `read_txn_steps`.
+
+        Raises:
+            Refused: If a requested revision is compacted or in the future.
+        """
+        response = finish(Transaction(self.store, self.writer).run(request))
+        if response is None:
+            raise Refused(RESPONSE_TOO_LARGE)
+        return self.header_field() + response.SerializeToString()
 
     def read_txn_steps(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse]:
         """Run a read-only transaction at the revision that is current at the first step; see `readonly_ranges`.
@@ -357,21 +374,23 @@ class StateMachine:
 
     def header_field(self) -> bytes:
         """Return the current header encoded as response field 1. It is cached until the revision or term changes."""
-        now = self.store.revision, self._term()
-        if now != self._header_for:
-            self._header = self.encode_header(now[0])
-            self._header_for = now
+        revision, term = self.store.revision, self._term()
+        if revision != self._header_revision or term != self._header_term:
+            self._header = self._encode_header(revision, term)
+            self._header_revision, self._header_term = revision, term
         return self._header
 
     def encode_header(self, revision: int) -> bytes:
         """Encode the header for `revision` as field 1 of a response."""
-        term = self._term()
-        header = b"%b%b%b" % (
-            self._ids,
-            b"\x18" + varint(revision) if revision else b"",
-            b"\x20" + varint(term) if term else b"",
-        )
-        return b"\n%b%b" % (varint(len(header)), header)
+        return self._encode_header(revision, self._term())
+
+    def _encode_header(self, revision: int, term: int) -> bytes:
+        header = self._ids
+        if revision:
+            header += b"\x18" + varint(revision)
+        if term:
+            header += b"\x20" + varint(term)
+        return b"\n%c%b" % (len(header), header)  # four numbers are shorter than 128 bytes
 
 
 def _with_header(response: Response | None, header: bytes) -> Response:

@@ -69,7 +69,7 @@ def is_large(store: Store, request: pb.RangeRequest) -> bool:
 
 
 def single_key(store: Store, request: pb.RangeRequest) -> bytes:
-    """Read the latest record for a single key, even if uncommitted. This is the most common type of read."""
+    """Read the latest record for a single key, even if uncommitted."""
     if request.count_only:
         return _encode_count(int(request.key in store.index.live))
     record = store.get(request.key)
@@ -81,7 +81,12 @@ def single_key(store: Store, request: pb.RangeRequest) -> bytes:
             return b"\x20\x01"
     if request.keys_only:
         record = _without_value(request, record)
-    return b"\x12%b%b\x20\x01" % (varint(len(record)), record)
+    return encode_single(record)
+
+
+def encode_single(record: bytes | None) -> bytes:
+    """Encode the result of reading one key, which has no record if it does not exist."""
+    return b"" if record is None else b"\x12%b%b\x20\x01" % (varint(len(record)), record)
 
 
 def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts:

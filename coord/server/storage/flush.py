@@ -134,7 +134,8 @@ def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]
         for database in (None, *databases.values()):
             stats = transaction.stat(database) if database is not None else environment.stat()
             pages += stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
-    return Sizes((environment.info()["last_pgno"] + 1) * page, pages * page)
+    allocated = environment.info()["last_pgno"] + 1
+    return Sizes(allocated * page, min(pages, allocated) * page)
 
 
 def _is_error(error: Exception, number: int) -> bool:

@@ -46,6 +46,7 @@ class LmdbBackend:
     Attributes:
         applied: The last sealed (index, term). At startup, the position of the durable state.
         durable_applied: The (index, term) of the newest synced commit. The log may be purged up to it.
+        pending_bytes: The estimated size of all unflushed changes.
     """
 
     def __init__(
@@ -61,7 +62,8 @@ class LmdbBackend:
         self._databases = databases
         self._overlays = {bucket: BucketOverlay() for bucket in Bucket}
         self._overlay_limit = overlay_limit or OVERLAY_LIMIT
-        self._fresh_bytes = 0
+        self._unsealed: dict[Bucket, BucketOverlay] = {}
+        self.pending_bytes = 0
         self._sealed_bytes = 0
         self._frozen_bytes = 0
         self._read_transaction = environment.begin()
@@ -118,13 +120,15 @@ class LmdbBackend:
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
         """Set `key`. The change becomes durable once it has been sealed and flushed."""
-        self._overlays[bucket].put(key, value)
-        self._fresh_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
+        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay.put(key, value)
+        self.pending_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
 
     def delete(self, bucket: Bucket, key: bytes) -> None:
         """Delete `key`, whether or not it exists."""
-        self._overlays[bucket].delete(key)
-        self._fresh_bytes += len(key) + _LMDB_RECORD_OVERHEAD
+        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay.delete(key)
+        self.pending_bytes += len(key) + _LMDB_RECORD_OVERHEAD
 
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Yield pairs with start <= key < end in key order. Flushes may run during the scan, but writes may not."""
@@ -135,23 +139,15 @@ class LmdbBackend:
     def seal(self, index: int, term: int) -> None:
         """Mark all effects up to the log position (index, term) as written and eligible for flushing."""
         invariant((index, term) >= self.applied, "the sealed position regressed", index=index, before=self.applied)
-        for overlay in self._overlays.values():
-            fresh = overlay.fresh
-            if fresh.keys or fresh.deleted:  # most entries change only one bucket
-                overlay.seal()
-        self._sealed_bytes += self._fresh_bytes
-        self._fresh_bytes = 0
+        while self._unsealed:
+            self._unsealed.popitem()[1].seal()
+        self._sealed_bytes = self.pending_bytes - self._frozen_bytes
         self.applied = (index, term)
 
     @property
     def format(self) -> int:
         """The format of the durable state."""
         return read_format(self._read_transaction, self._databases)
-
-    @property
-    def pending_bytes(self) -> int:
-        """The estimated size of all unflushed changes."""
-        return self._fresh_bytes + self._sealed_bytes + self._frozen_bytes
 
     @property
     def lagging(self) -> bool:
@@ -166,7 +162,7 @@ class LmdbBackend:
     @property
     def size_in_use(self) -> int:
         """Bytes in pages that contain records. The rest of `size` can be reused."""
-        return min(self._sizes.in_use, self._sizes.allocated) + self.pending_bytes
+        return self._sizes.in_use + self.pending_bytes
 
     def begin_flush(self) -> FlushJob | None:
         """Return a job that flushes the sealed changes, for a worker to `run()`.
@@ -194,6 +190,7 @@ class LmdbBackend:
         self._renew_transaction()
         for overlay in self._overlays.values():
             overlay.drop_frozen()
+        self.pending_bytes -= self._frozen_bytes
         self._frozen_bytes = 0
         self.durable_applied = job.applied
         self._sizes = job.sizes

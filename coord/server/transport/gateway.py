@@ -249,7 +249,11 @@ def _too_large(size: int, limit: int) -> Status:
 
 
 class HttpCall:
-    """Implements `coord.server.transport.handler_table.Call`."""
+    """Implements `coord.server.transport.handler_table.Call`.
+
+    Attributes:
+        metadata: ``Authorization`` and the ``Grpc-Metadata-*`` headers, without that prefix.
+    """
 
     def __init__(self, exchange: Exchange) -> None:
         headers = [(b":method", b"POST"), (b"content-type", b"application/grpc")]
@@ -261,12 +265,9 @@ class HttpCall:
         self._headers = RequestHeaders(headers)
         if self._headers.error is not None:
             raise Refused(self._headers.error)
+        self.metadata = self._headers.metadata
         self._exchange = exchange
         self._began = perf_counter()
-
-    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
-        """Return ``Authorization`` and the ``Grpc-Metadata-*`` headers, without that prefix."""
-        return self._headers.metadata
 
     def peer(self) -> str:
         """Return the client's address."""

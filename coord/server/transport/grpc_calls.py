@@ -104,6 +104,7 @@ def is_congested(call: object) -> bool:
     return isinstance(call, _Call) and call._connection.writer.congested
 
 
+_SERVER_STREAM = Kind.SERVER_STREAM
 _OK = Status(statuses.OK, "")
 _NOT_ONE_MESSAGE = Status(statuses.INTERNAL, "a unary request must be exactly one message")
 DEADLINE_EXCEEDED = Status(statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
@@ -136,12 +137,13 @@ class _Call(Stream):
     Implements `coord.server.transport.handler_table.Call`.
     """
 
-    __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_pending", "_started")
+    __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_pending", "_started", "metadata")
 
     def __init__(
         self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
     ) -> None:
-        super().__init__(stream_id)
+        Stream.__init__(self, stream_id)
+        self.metadata = headers.metadata
         self._method = method
         self._connection = connection
         self._headers = headers
@@ -156,10 +158,6 @@ class _Call(Stream):
         """Request bytes that the handler has not read yet."""
         return len(self._buffer)
 
-    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
-        """Return (lowercase key, value) pairs."""
-        return self._headers.metadata
-
     def peer(self) -> str:
         """Return the client's address."""
         return listeners.client_address(self._connection.transport)
@@ -173,21 +171,22 @@ class _Call(Stream):
         """Return the names in the client certificate; empty without TLS."""
         return certificate_names(self._connection.transport)
 
-    def _message_size(self, data: bytes | bytearray) -> int:
-        """Return the size of the first message in `data`, including its prefix.
+    def _message_size(self, data: bytes | bytearray, at: int = 0) -> int:
+        """Return the size of the message that starts at `at`, including its prefix.
 
         Raises:
             Refused: The message is too large, or compressed.
         """
-        if len(data) < PREFIX_BYTES:
+        if len(data) < at + PREFIX_BYTES:
             return PREFIX_BYTES
-        compressed, size = PREFIX.unpack_from(data)
+        size: int
+        compressed, size = PREFIX.unpack_from(data, at)
         if compressed:
             raise Refused(Status(statuses.INTERNAL, "grpc: compressed flag set with identity or empty encoding"))
         if size > self._method.receive_bytes_max:
             text = f"grpc: received message larger than max ({size} vs. {self._method.receive_bytes_max})"
             raise Refused(Status(statuses.RESOURCE_EXHAUSTED, text))
-        return PREFIX_BYTES + int(size)
+        return PREFIX_BYTES + size
 
     def _add_to_buffer(self, data: bytes) -> None:
         self._buffer += data
@@ -220,7 +219,8 @@ class UnaryCall(_Call):
                 raise Refused(_NOT_ONE_MESSAGE)
             response = self._method.handle(self, data[PREFIX_BYTES:])
             if response.__class__ is bytes:
-                self._respond(response)
+                self._record(statuses.OK)
+                self._connection.writer.respond(self, response)
             else:
                 self._pending = response
                 response.on_done(self._done)
@@ -265,13 +265,10 @@ class UnaryCall(_Call):
                 # Reads wait for a slow client. Batched writes cannot, and their responses may include previous values.
                 if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
                     raise Refused(_TOO_SLOW)
-                self._respond(raw)
+                self._record(statuses.OK)
+                writer.respond(self, raw)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - as above; the client still waits
             self._fail(error)
-
-    def _respond(self, message: bytes) -> None:
-        self._record(statuses.OK)
-        self._connection.writer.respond(self, message)
 
     def _fail(self, error: BaseException) -> None:
         status = self._status_of(error)
@@ -290,9 +287,9 @@ class _StreamingCall(_Call):
     def __init__(
         self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
     ) -> None:
-        super().__init__(method, connection, stream_id, headers)
+        _Call.__init__(self, method, connection, stream_id, headers)
         self._headers_sent = False
-        self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
+        self._needs_request = method.row.method.kind is _SERVER_STREAM
         self._refusal: Status | None = None
         context, timeout = Context(self), headers.timeout
         self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
@@ -311,7 +308,8 @@ class _StreamingCall(_Call):
         if self._consumed + len(data) > STREAM_WINDOW:
             self.refuse(Status(statuses.INTERNAL, "the client exceeded its flow-control window"))
         elif self._refusal is None:
-            self._add_to_buffer(data)
+            if data:
+                self._add_to_buffer(data)
             self._wake()
 
     def refuse(self, status: Status) -> None:
@@ -325,19 +323,26 @@ class _StreamingCall(_Call):
         headers, self._headers_sent = b"" if self._headers_sent else frames.start(self.stream_id), True
         return self._connection.writer.send(self, messages, headers)
 
-    def _next_request(self) -> Any:
-        """Return the next request if it has arrived, otherwise None."""
-        if len(self._buffer) < (size := self._message_size(self._buffer)):
-            if self._refusal is not None:
-                raise Refused(self._refusal)
-            if self.complete and (self._buffer or self._needs_request):
-                raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+    def _take_requests(self, limit: int) -> list[Any]:
+        """Return up to `limit` of the requests that have arrived.
+
+        Raises:
+            Refused: A request cannot be parsed or is too large, or the call was refused.
+        """
+        buffer, requests, at = self._buffer, [], 0
+        while at < len(buffer) and limit and (end := at + self._message_size(buffer, at)) <= len(buffer):
+            requests.append(decode(self._method.row, bytes(buffer[at + PREFIX_BYTES : end])))
+            at, limit = end, limit - 1
+        if requests:
+            self._needs_request = False
+            del buffer[:at]
+        elif self._refusal is not None:
+            raise Refused(self._refusal)
+        elif not self.complete:
             self._update_window()
-            return None
-        self._needs_request = False
-        raw = bytes(self._buffer[PREFIX_BYTES:size])
-        del self._buffer[:size]
-        return decode(self._method.row, raw)
+        elif buffer or self._needs_request:
+            raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+        return requests
 
 
 class StreamCall(_StreamingCall):
@@ -381,13 +386,13 @@ class StreamCall(_StreamingCall):
         Raises:
             Refused: The request cannot be parsed, or is too large.
         """
-        while (request := self._next_request()) is None and not self.complete:
+        while not (requests := self._take_requests(1)) and not self.complete:
             self._wakeup = asyncio.get_running_loop().create_future()
             try:
                 await self._wakeup
             finally:
                 self._wakeup = None
-        return request
+        return requests[0] if requests else None
 
     def has_room(self, messages: int, size: int) -> bool:
         """Return whether `write` would immediately send this many messages with this total size."""
@@ -448,13 +453,12 @@ class BatchedCall(_StreamingCall):
     def _wake(self) -> None:
         if self._context is None or self._pending is not None or self.unsent:
             return
-        requests = self._requests
-        limit = min(_BATCH_REQUESTS, 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams)))
         try:
-            while len(requests) < limit and (request := self._next_request()) is not None:
-                requests.append(request)
-            if requests:
-                self._respond(self._method.row.handler(self._context, requests))
+            if not self._requests and (self._buffer or self._refusal):
+                share = 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams))
+                self._requests = self._take_requests(min(_BATCH_REQUESTS, share))
+            if self._requests:
+                self._respond(self._method.row.handler(self._context, self._requests))
             elif self.complete:
                 self._end(_OK)
         except Exception as error:  # noqa: BLE001 - as above
@@ -481,8 +485,10 @@ class BatchedCall(_StreamingCall):
             self._end(self._status_of(responses.error))
 
     def _continue(self) -> None:
-        if self._requests or self._buffer or self.complete or self._refusal:
+        if self._requests or self._buffer or self._refusal:
             self._connection._loop.call_soon(self._wake)
+        elif self.complete:
+            self._end(_OK)
         else:
             self._update_window()  # a full batch may have emptied the buffer
 

@@ -18,7 +18,8 @@ class RequestHeaders:
 
     Attributes:
         path: Service and method.
-        metadata: (lowercase key, value) pairs. Values of keys ending in -bin are bytes.
+        metadata: Values by lowercase key; bytes for keys ending in -bin. If a key is repeated, the first value wins, as
+            in etcd.
         timeout: The client's timeout in seconds, or None.
         error: The status for a request that cannot be handled, or None.
         http_status: 200 for gRPC. Other clients, such as load balancer health checks, must not see a success.
@@ -28,7 +29,7 @@ class RequestHeaders:
 
     def __init__(self, headers: Sequence[Header]) -> None:
         self.path = ""
-        self.metadata: list[tuple[str, str | bytes]] = []
+        self.metadata: dict[str, str | bytes] = {}
         self.timeout: float | None = None
         self.error: Status | None = None
         values = dict(headers)
@@ -59,10 +60,10 @@ class RequestHeaders:
     def _add_metadata(self, name: bytes, value: bytes) -> None:
         key = _text(name)
         if not key.endswith("-bin"):
-            self.metadata.append((key, _text(value)))
+            self.metadata.setdefault(key, _text(value))
             return
         try:
-            self.metadata.append((key, base64.b64decode(value + b"=" * (-len(value) % 4), validate=True)))
+            self.metadata.setdefault(key, base64.b64decode(value + b"=" * (-len(value) % 4), validate=True))
         except binascii.Error:
             self._refuse(statuses.INTERNAL, f"malformed binary metadata {_text(value)!r} in header {key!r}")
 

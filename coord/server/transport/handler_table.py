@@ -16,6 +16,7 @@ import enum
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from time import monotonic
 from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
@@ -42,6 +43,10 @@ class Rule(enum.Enum):
 
 _LATENCY_BUCKETS_S = tuple(0.0001 * 2**n for n in range(17))
 
+_SLOW_LOG_INTERVAL_S = 0.1
+"""Minimum time between log lines about slow calls to one method. A line costs as much as a put, so logging all of them
+would halve the throughput of a server that is already overloaded."""
+
 
 @dataclass(slots=True)
 class RowMetrics:
@@ -50,6 +55,7 @@ class RowMetrics:
     started: int = 0
     codes: defaultdict[int, int] = field(default_factory=lambda: defaultdict(int))  # faster than a Counter
     seconds: Histogram = field(default_factory=lambda: Histogram(_LATENCY_BUCKETS_S))
+    quiet_until: float = 0.0  # slow calls are not logged before this time
 
 
 @dataclass(slots=True)
@@ -104,7 +110,7 @@ class Table:
         authorizer: Consulted before every handler; None allows everything.
         leaderless: Returns whether the cluster has no leader.
         learner: Returns whether this member is a learner. Learners serve few methods, since they may be far behind.
-        slow_seconds: Unary calls that take longer are logged.
+        slow_seconds: Unary calls that take longer are logged, at a limited rate.
         serving: False during startup and shutdown, when calls are rejected.
         client_versions: Call counts by client version. Clients that send none count as "unknown". A new version counts
             as "other" if it is too long, comes from an anonymous caller, or exceeds the limit on distinct versions.
@@ -124,7 +130,7 @@ class Table:
         self.learner = learner
         self.slow_seconds = slow_seconds
         self.serving = True
-        self.client_versions: defaultdict[str, int] = defaultdict(int)
+        self.client_versions: defaultdict[str | bytes, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
     def __iter__(self) -> Iterator[Row]:
@@ -145,7 +151,7 @@ class Table:
             metrics.started += 1
             request = decode(row, raw)
             ctx, waiting = Context(call), None
-            if not self.serving or self.leaderless() or self.learner() or self.authorizer is not None:
+            if not self.serving or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
                 waiting = self.check(ctx, row, request)
             self._count_version(ctx)
             if waiting is not None:
@@ -159,9 +165,11 @@ class Table:
 
     def record(self, row: Row, code: int, seconds: float) -> None:
         """Count a finished unary call, and log it if it was slow."""
-        row.metrics.codes[code] += 1
-        row.metrics.seconds.observe(seconds)
-        if seconds > self.slow_seconds:
+        metrics = row.metrics
+        metrics.codes[code] += 1
+        metrics.seconds.observe(seconds)
+        if seconds > self.slow_seconds and (now := monotonic()) >= metrics.quiet_until:
+            metrics.quiet_until = now + _SLOW_LOG_INTERVAL_S
             _log.warning("request stats", method=row.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
 
     async def stream(self, row: Row, ctx: Context, stream: Any) -> None:
@@ -218,7 +226,7 @@ class Table:
             raise Refused(statuses.NO_LEADER if row.method.kind is Kind.UNARY else statuses.STOPPED)
         if self.learner() and not row.served_by_learner(request):
             raise Refused(statuses.NOT_SUPPORTED_FOR_LEARNER)
-        if row.needs_leader and self.leaderless() and ctx.requires_leader:
+        if row.needs_leader and ctx.requires_leader and self.leaderless():
             raise Refused(statuses.NO_LEADER)
         return None if self.authorizer is None else self.authorizer.authorize(ctx, row, request)
 
@@ -240,14 +248,10 @@ class Table:
         return Status(statuses.UNIMPLEMENTED, f"unknown service {service}")
 
     def _count_version(self, ctx: Context) -> None:
-        version: str | bytes = "unknown"
-        for key, value in ctx.call.invocation_metadata() or ():
-            if key == "client-api-version":
-                version = value
-                break
-        if isinstance(version, bytes):
-            raise Refused(statuses.INVALID_CLIENT_API_VERSION)
+        version = ctx.call.metadata.get("client-api-version", "unknown")
         if version not in self.client_versions and version != "unknown":
+            if isinstance(version, bytes):
+                raise Refused(statuses.INVALID_CLIENT_API_VERSION)
             anonymous = self.authorizer is not None and not ctx.identity.user
             if anonymous or len(version) > _VERSION_LENGTH_MAX or len(self.client_versions) >= _VERSIONS_MAX:
                 version = "other"
@@ -280,8 +284,9 @@ def decode(row: Row, raw: bytes) -> Any:
 class Call(Protocol):
     """A transport's view of one call. Method names match grpcio's `ServicerContext`."""
 
-    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]] | None:
-        """Return (lowercase key, value) pairs."""
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        """Values by lowercase key."""
         ...
 
     def peer(self) -> str:
@@ -314,7 +319,7 @@ ANONYMOUS = Identity()
 
 
 class Context:
-    """A call as seen by its handler. Metadata and the deadline are read lazily, since most calls do not need them."""
+    """A call as seen by its handler."""
 
     __slots__ = ("_on_end", "call", "ended", "identity")
 
@@ -325,17 +330,14 @@ class Context:
         self.ended: Status | None = None
 
     @property
-    def metadata(self) -> dict[str, str | bytes]:
-        """Metadata by key. If a key is repeated, the first value wins, as in etcd."""
-        found: dict[str, str | bytes] = {}
-        for key, value in self.call.invocation_metadata() or ():
-            found.setdefault(key, value)
-        return found
+    def metadata(self) -> Mapping[str, str | bytes]:
+        """The call's metadata by lowercase key."""
+        return self.call.metadata
 
     @property
     def requires_leader(self) -> bool:
         """Whether the client wants an error instead of waiting for a leader."""
-        return any(key == "hasleader" and value == "true" for key, value in self.call.invocation_metadata() or ())
+        return self.call.metadata.get("hasleader") == "true"
 
     @property
     def peer(self) -> str:

@@ -60,7 +60,7 @@ def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
     """
     if not watcher.batch:
         return True
-    queued = watcher.stream.enqueue_events(watcher, header(), watcher.batch)
+    queued = watcher.stream.enqueue_events(watcher, header(), watcher.batch, watcher.batch_bytes)
     if not queued:
         watcher.next_revision = watcher.batch_first_revision
     watcher.batch = []

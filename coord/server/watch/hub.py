@@ -90,21 +90,20 @@ class WatchHub:
             yield 1 + len(groups) // 4
         events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
         for group, positions in matches.values():
-            by_options: dict[tuple[bool, bool, bool], tuple[list[bytes], int]] = {}
+            by_options: dict[tuple[bool, bool, bool], tuple[list[bytes], int, int]] = {}
             units = 0
             for watcher in list(group):
                 options = watcher.prev_kv, watcher.no_put, watcher.no_delete
-                if options not in by_options:
-                    selected = yield from events.select(watcher, positions)
-                    by_options[options] = selected, _delivery_units(selected)
-                selected, cost = by_options[options]
+                if (delivery := by_options.get(options)) is None:
+                    delivery = by_options[options] = _delivery((yield from events.select(watcher, positions)))
+                selected, size, cost = delivery
                 units += cost
                 # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
                 if selected and watcher.synced and watcher.next_revision <= revision:
                     stream = watcher.stream
                     if not stream.queue:
                         units += _WRITE_UNITS
-                    if not stream.enqueue_events(watcher, header, selected):
+                    if not stream.enqueue_events(watcher, header, selected, size):
                         self._fall_behind(watcher, revision)
                         stream.block(watcher)
                 if units >= STEP // 8:
@@ -232,6 +231,7 @@ class WatchHub:
         }
 
 
-def _delivery_units(events: list[bytes]) -> int:
-    """Return the work for one watcher. It includes copying the events, unless they are too large to be flushed."""
-    return 1 + len(events) // _EVENTS_PER_UNIT + min(sum(map(len, events)), _FLUSHED_BYTES) // UNIT_BYTES
+def _delivery(events: list[bytes]) -> tuple[list[bytes], int, int]:
+    """Return the events, their size and the work for one watcher, which includes copying all but very large events."""
+    size = sum(map(len, events))
+    return events, size, 1 + len(events) // _EVENTS_PER_UNIT + min(size, _FLUSHED_BYTES) // UNIT_BYTES

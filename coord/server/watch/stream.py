@@ -273,17 +273,17 @@ class WatchStream:
     def _busy(self) -> bool:
         return bool(self._bytes or self._sending_bytes)
 
-    def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes]) -> bool:
-        """Queue a response with events. Return False if there is no room."""
+    def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes], size: int) -> bool:
+        """Queue a response with events, which have `size` bytes in total. Return False if there is no room."""
         if not (self.has_room or (self.flush() and self.has_room)):
             return False
         watcher.idle = False
         header_fields = header + watcher.id_field
         if watcher.fragment and len(events) > 1:
-            for part in _fragments(header_fields, events, self._hub.fragment_bytes):
-                self._enqueue(*part)
+            for fields, part in _fragments(header_fields, events, self._hub.fragment_bytes):
+                self._enqueue(fields, part, sum(map(len, part)))
         else:
-            self._enqueue(header_fields, events)
+            self._enqueue(header_fields, events, size)
         return True
 
     def block(self, watcher: Watcher) -> None:
@@ -297,12 +297,14 @@ class WatchStream:
         self._remove_watcher(watcher)
         self._enqueue(b"%b%b%b\x28%b" % (header, watcher.id_field, _CANCELED, varint(revision)))
 
-    def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS) -> None:
+    def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS, size: int = 0) -> None:
+        """Queue a response. `size` is the size of its events."""
+        was_empty = not self.queue
         self.queue.append((header_fields, events))
-        size = len(header_fields) + sum(map(len, events))
+        size += len(header_fields)
         self._bytes += size
         self.quota.queued_bytes += size
-        if len(self.queue) == 1:
+        if was_empty:
             self._wake()
 
     def _release(self, size: int) -> None:

@@ -365,6 +365,23 @@ def test_a_transaction_that_reads_much_leaves_the_loop_to_others() -> None:
     run(scenario)
 
 
+def test_small_reads_see_nothing_of_an_unfinished_deletion() -> None:
+    async def scenario(bench: Bench) -> None:
+        for number in range(2000):
+            bench.replica.propose(put=pb.PutRequest(key=b"%04d" % number))
+        bench.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
+        while not bench.state.store.changed:  # noqa: ASYNC110 - nothing announces the first step
+            await asyncio.sleep(0)
+        read, exists = pb.RangeRequest(key=b"0000"), pb.Compare(key=b"0000", target="VERSION", version=1)
+        found = pb.RangeResponse.FromString(bench.state.get(b"0000"))
+        assert (found.header.revision, found.count) == (2001, 1)
+        request = pb.TxnRequest(compare=[exists], success=[pb.RequestOp(request_range=read)])
+        answer = pb.TxnResponse.FromString(bench.state.read_txn(request))
+        assert (answer.header.revision, answer.responses[0].response_range.kvs) == (2001, found.kvs)
+
+    run(scenario)
+
+
 def test_a_snapshot_contains_the_whole_of_a_long_deletion() -> None:
     async def scenario(bench: Bench) -> None:
         for number in range(2000):

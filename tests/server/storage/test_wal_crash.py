@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import errno
 import random
 import tempfile
@@ -342,7 +341,7 @@ class _Run:
 
     def commit(self, source: random.Random) -> None:
         commit = source.randint(self.model.hard_state.commit, max(self.model.hard_state.commit, self.model.last_index))
-        state = dataclasses.replace(self.model.hard_state, commit=commit)
+        state = self.model.hard_state._replace(commit=commit)
         self.model.hard_state = state
         self.wal.write(Wal.encode(state, []))
 

@@ -107,7 +107,7 @@ def test_a_handler_sees_metadata_and_deadline() -> None:
         return ANSWER
 
     async def what(bench: Bench) -> None:
-        bench.call(PUT, ("token", "abc"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
+        bench.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
         (ctx,) = seen
         assert ctx.metadata == {"token": "abc", "trace-bin": b"\0\1", "content-type": "application/grpc"}
         assert ctx.peer == "ipv4:127.0.0.1:40000"

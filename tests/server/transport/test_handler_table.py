@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -21,10 +21,7 @@ class FakeCall:
     """A call without a transport."""
 
     def __init__(self, *metadata: tuple[str, str | bytes]) -> None:
-        self.metadata = metadata
-
-    def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
-        return self.metadata
+        self.metadata = dict(metadata)
 
     def peer(self) -> str:
         return "test:1"
@@ -101,7 +98,7 @@ def test_other_clients_are_served_without_a_leader(value: str) -> None:
 
 
 def test_a_context_has_the_properties_of_its_call() -> None:
-    ctx = Context(FakeCall(("a", "1"), ("a", "2"), ("b-bin", b"\0")))
+    ctx = Context(FakeCall(("a", "1"), ("b-bin", b"\0")))
     assert ctx.metadata == {"a": "1", "b-bin": b"\0"}
     assert (ctx.peer, ctx.remaining, ctx.identity) == ("test:1", 3.0, ANONYMOUS)
 
@@ -115,6 +112,17 @@ def test_calls_are_counted_by_code() -> None:
     assert row.metrics.started == 1
     assert row.metrics.codes == {statuses.OK: 1, statuses.NOT_FOUND: 1}
     assert row.metrics.seconds.count == 2
+
+
+def test_slow_calls_are_logged_at_a_limited_rate(caplog: pytest.LogCaptureFixture) -> None:
+    """Logging all of them halved the throughput of an overloaded server."""
+    row = Row(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([row], slow_seconds=0.3)
+    with patch("coord.server.transport.handler_table.monotonic", side_effect=[5.0, 5.01, 5.02, 6.0]):
+        for seconds in (0.1, 1, 1, 1, 1):
+            table.record(row, statuses.OK, seconds)
+    assert caplog.text.count("request stats") == 2
+    assert row.metrics.seconds.count == 5
 
 
 def test_streams_are_counted_while_they_are_open() -> None:

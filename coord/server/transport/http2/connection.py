@@ -47,8 +47,6 @@ _UNREAD_BYTES = 1 << 20
 """Reading from a client is paused while it has more than this much unread output. The limit is high because a slow
 reader still has to renew its leases."""
 
-_KEEPALIVE_PING = b"are you?"
-
 
 class HttpServer(Protocol):
     """The interface that a connection requires from the server that accepted it.
@@ -94,7 +92,7 @@ class Connection(asyncio.Protocol):
         self.writer = FrameWriter(self._write, self._response_sent, self._schedule)
         self._server = server
         self._loop = loop
-        self._monitor = KeepaliveMonitor(loop, server.keepalive, self._ping, self._abort)
+        self._monitor = KeepaliveMonitor(loop, server.keepalive, self._write, self._abort)
         self._reader = FrameReader(
             server.keepalive, server.parse_headers, partial(server.open_stream, self), self.writer, self._monitor
         )
@@ -228,9 +226,6 @@ class Connection(asyncio.Protocol):
             output, self._output, self._output_bytes = self._output, [], 0
             if not self.transport.is_closing():
                 self.transport.write(b"".join(output))
-
-    def _ping(self) -> None:
-        self._write(frames.frame(frames.PING, 0, 0, _KEEPALIVE_PING))
 
     def _response_sent(self, stream: Stream) -> None:
         self.streams.pop(stream.stream_id, None)

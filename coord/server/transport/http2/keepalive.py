@@ -1,10 +1,11 @@
-"""Closes connections whose clients are unresponsive or ping too often."""
+"""Sends and acknowledges pings, and closes connections whose clients are unresponsive or ping too often."""
 
 import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from coord._wire import frames
 from coord.server.transport.http2.stream import ignore
 
 
@@ -31,13 +32,19 @@ class KeepalivePolicy:
 _CLIENT_TIMEOUT_S = 120.0
 """How long a client may take to send its preface, and to read the last bytes before the connection is closed."""
 
+_ACKNOWLEDGEMENT_DELAY_S = 0.05
+"""Delay for acknowledging a ping that follows a response. To estimate bandwidth, grpc-go pings after every response
+unless a ping is outstanding. Immediate acknowledgements double the packets of a client that sends one request at a
+time."""
+
+_KEEPALIVE_PING = frames.frame(frames.PING, 0, 0, b"are you?")
 _CLOSE_DELAY_S = 1.0
 _PING_STRIKES_MAX = 2
 _MIN_PING_INTERVAL_WITHOUT_STREAM_S = 7200.0
 
 
 class KeepaliveMonitor:
-    """Monitors one client with a single timer: counts its pings and aborts the connection if it is unresponsive.
+    """Monitors one client: counts and acknowledges its pings, and aborts the connection if it is unresponsive.
 
     Attributes:
         last_activity: The loop time of the client's last activity.
@@ -47,16 +54,17 @@ class KeepaliveMonitor:
         self,
         loop: asyncio.AbstractEventLoop,
         policy: KeepalivePolicy,
-        ping: Callable[[], None],
+        write: Callable[[bytes], None],
         abort: Callable[[], None],
     ) -> None:
-        """`ping` sends a ping to the client; `abort` closes the connection immediately."""
+        """`write` sends a frame to the client; `abort` closes the connection immediately."""
         self._loop = loop
         self._policy = policy
-        self._ping = ping
+        self._write = write
         self._abort = abort
         self._last_ping = -math.inf  # from the client
         self._strikes = 0
+        self._acknowledgement = b""  # a delayed frame
         self.last_activity = loop.time()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -75,6 +83,7 @@ class KeepaliveMonitor:
 
         `unsent_bytes` returns how many bytes are left in the transport's write buffer.
         """
+        self._write = ignore  # the connection is half-closed
         deadline = self._loop.time() + _CLIENT_TIMEOUT_S
         self._set_timer(self._loop.call_later(_CLOSE_DELAY_S, self._abort_if_flushed, unsent_bytes, deadline))
 
@@ -87,7 +96,7 @@ class KeepaliveMonitor:
     def stop(self) -> None:
         """Stop monitoring a closed connection."""
         self._set_timer(None)
-        self._ping = self._abort = ignore
+        self._write = self._abort = ignore
 
     def pings_too_often(self, *, has_streams: bool, sent_data: bool) -> bool:
         """Count a ping from the client, and return whether it exceeds the limit.
@@ -109,6 +118,20 @@ class KeepaliveMonitor:
             self._strikes += 1
         return self._strikes > _PING_STRIKES_MAX
 
+    def acknowledge_ping(self, payload: bytes, *, after_data: bool) -> None:
+        """Acknowledge a ping: shortly if it is the first since the server sent data, otherwise immediately."""
+        delay = after_data and not self._acknowledgement
+        self._acknowledgement += frames.frame(frames.PING, frames.ACK, 0, payload)
+        if delay:
+            self._loop.call_later(_ACKNOWLEDGEMENT_DELAY_S, self._send_acknowledgement)
+        else:
+            self._send_acknowledgement()
+
+    def _send_acknowledgement(self) -> None:
+        acknowledgement, self._acknowledgement = self._acknowledgement, b""
+        if acknowledgement:
+            self._write(acknowledgement)
+
     def _set_timer(self, timer: asyncio.TimerHandle | None) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -118,7 +141,7 @@ class KeepaliveMonitor:
         if self._loop.time() - self.last_activity < self._policy.ping_after_s:
             self.schedule_ping()
             return
-        self._ping()
+        self._write(_KEEPALIVE_PING)
         self._set_timer(self._loop.call_later(self._policy.ping_timeout_s, self._check_answer, self.last_activity))
 
     def _check_answer(self, last_activity: float) -> None:

@@ -8,7 +8,7 @@ from time import perf_counter
 from typing import Any
 
 from coord._wire import frames
-from coord._wire.frames import ACK, END_HEADERS, END_STREAM, FRAME_BYTES, ID_MASK, PADDED
+from coord._wire.frames import ACK, DATA, END_HEADERS, END_STREAM, FRAME_BYTES, HEADERS, ID_MASK, PADDED, PAYLOAD_MAX
 from coord._wire.hpack import LIST_BYTES, Decoder, Header
 from coord.server.transport.http2.keepalive import KeepaliveMonitor, KeepalivePolicy
 from coord.server.transport.http2.stream import CONNECTION_WINDOW, DRAIN_PING, ProtocolError, Stream, ignore
@@ -65,6 +65,9 @@ class FrameReader:
             OverflowError: A flow-control window became too large.
         """
         position, unfinished = self._read_frames(data, deadline)
+        if self._consumed > CONNECTION_WINDOW // 2:
+            consumed, self._consumed = self._consumed, 0
+            self._writer.send_window_update(0, consumed)
         if self._deferred and not unfinished:
             unfinished = self._process_deferred(deadline)
         return position, unfinished
@@ -82,47 +85,41 @@ class FrameReader:
     def _read_frames(self, data: bytes, deadline: float) -> tuple[int, bool]:
         position, size = 0, len(data)
         unpack, streams, writer = frames.HEAD.unpack_from, self.streams, self._writer
-        while size - position >= FRAME_BYTES:
+        while (begin := position + FRAME_BYTES) <= size:
             high, low, kind, flags, stream_id = unpack(data, position)
-            begin = position + FRAME_BYTES
-            end = begin + (high << 8 | low)
-            if end - begin > frames.PAYLOAD_MAX:
+            length = high * 256 + low
+            if length > PAYLOAD_MAX:
                 raise ProtocolError(frames.FRAME_SIZE_ERROR, "the frame is larger than SETTINGS_MAX_FRAME_SIZE")
-            if end > size:
+            if (end := begin + length) > size:
                 break
             if position and perf_counter() > deadline:
                 return position, True
-            position = end
-            payload = data[begin:end]
+            position, payload = end, data[begin:end]
             if self._header_block is not None and kind != frames.CONTINUATION:
                 raise ProtocolError(frames.PROTOCOL_ERROR, "expected a CONTINUATION frame")
-            if kind == frames.HEADERS and flags == END_HEADERS and stream_id & ID_MASK:  # the usual start of a call
-                self._request(stream_id & ID_MASK, payload, flags)
-                continue
-            if kind != frames.DATA:
-                self._control_frame(kind, flags, stream_id & ID_MASK, payload)
-                continue
-            stream = streams.get(stream_id)
-            self._consumed += end - begin
-            if self._consumed > CONNECTION_WINDOW // 2:
-                consumed, self._consumed = self._consumed, 0
-                writer.send_window_update(0, consumed)
-            if stream is None or stream.complete:
-                self._late_data(flags, stream_id, payload)
-                continue
-            if flags & PADDED:
-                payload = _unpadded(payload)
-                writer.send_window_update(stream_id, end - begin - len(payload))
-            if flags & END_STREAM:
-                self._complete(stream, payload)
+            if kind == DATA:
+                self._consumed += length
+                stream = streams.get(stream_id)
+                if stream is None or stream.complete:
+                    self._late_data(flags, stream_id, payload)
+                    continue
+                if flags & PADDED:
+                    payload = _unpadded(payload)
+                    writer.send_window_update(stream_id, length - len(payload))
+                if flags & END_STREAM:
+                    self._complete(stream, payload)
+                else:
+                    stream.data_received(payload)
+            elif kind == HEADERS and flags == END_HEADERS and self.last_stream_id < stream_id <= ID_MASK:
+                self._open(stream_id, self._decoder.decode(payload))  # the usual start of a call
             else:
-                stream.data_received(payload)
+                self._control_frame(kind, flags, stream_id & ID_MASK, payload)
         return position, False
 
     def _complete(self, stream: Stream, payload: bytes) -> None:
         """Dispatch the end of a request. It is deferred or rejected if the client is not reading its responses."""
         stream.complete = True
-        if not stream.deferrable or not self._writer.congested:
+        if not (self._writer.congested and stream.deferrable):
             stream.data_received(payload)
         elif self._deferred_bytes < _DEFERRED_BYTES:
             self._deferred.append((stream, payload))
@@ -243,7 +240,7 @@ class FrameReader:
         payload_max = settings.get(frames.MAX_FRAME_SIZE, self._writer.payload_max)
         if window > frames.WINDOW_MAX:
             raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE {window} is too large")
-        if not frames.PAYLOAD_MAX <= payload_max < 1 << 24:
+        if not PAYLOAD_MAX <= payload_max < 1 << 24:
             raise ProtocolError(frames.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE {payload_max} is invalid")
         if settings.get(frames.ENABLE_PUSH, 0) > 1:
             raise ProtocolError(frames.PROTOCOL_ERROR, "SETTINGS_ENABLE_PUSH is neither 0 nor 1")
@@ -274,7 +271,7 @@ class FrameReader:
         sent_data, self._writer.sent_data = self._writer.sent_data, False
         if self._monitor.pings_too_often(has_streams=bool(self.streams), sent_data=sent_data):
             raise ProtocolError(frames.ENHANCE_YOUR_CALM, "too_many_pings")
-        self._writer.write(frames.frame(frames.PING, ACK, 0, payload))
+        self._monitor.acknowledge_ping(payload, after_data=sent_data)
 
 
 _PSEUDO_HEADERS = ([b":authority", b":method", b":path", b":scheme"], [b":method", b":path", b":scheme"])

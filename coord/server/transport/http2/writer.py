@@ -31,11 +31,14 @@ class FrameWriter:
         paused: The transport's write buffer is full.
         sent_data: Headers or data were sent since this was last set to False.
         backlog: Bytes of complete responses waiting for the client to read them.
+        congested: The client has so many unread responses that further requests must wait. Without this, 250 KB of
+            requests could produce 4 GB of buffered responses. A single response may be of any size. Messages of open
+            streams are not counted, because their senders wait for the window themselves.
     """
 
     __slots__ = (
         *("_backlog_responses", "_blocked", "_ready", "_response_sent", "_schedule", "_write"),
-        *("backlog", "initial_window", "paused", "payload_max", "sent_data", "window"),
+        *("backlog", "congested", "initial_window", "paused", "payload_max", "sent_data", "window"),
     )
 
     def __init__(
@@ -59,18 +62,8 @@ class FrameWriter:
         self.paused = False
         self.sent_data = False
         self.backlog = 0
+        self.congested = False
         self._backlog_responses = 0
-
-    @property
-    def congested(self) -> bool:
-        """Whether the client has so many unread responses that further requests must wait.
-
-        Without this, 250 KB of requests could produce 4 GB of buffered responses. A single response may be of any size.
-        Messages of open streams are not counted, because their senders wait for the window themselves.
-        """
-        return self._backlog_responses > 1 and (
-            self.backlog >= _BACKLOG_BYTES or self._backlog_responses > _BACKLOG_RESPONSES
-        )
 
     def respond(self, stream: Stream, message: bytes) -> None:
         """Send a complete response with status OK, and end the stream."""
@@ -105,16 +98,18 @@ class FrameWriter:
         """
         self.sent_data = True
         data = b"".join([PREFIX.pack(0, len(each)) + each for each in messages])
-        if len(data) > self.room(stream):
+        size = len(data)
+        if size > self.room(stream):
             if headers:
                 self._write(headers)
             self._queue(stream, [data])
             return not stream.unsent
-        self.window -= len(data)
-        stream.window_offset -= len(data)
+        self.window -= size
+        stream.window_offset -= size
         output = headers
-        for at in range(0, len(data), self.payload_max):
-            output += frames.frame(DATA, 0, stream.stream_id, data[at : at + self.payload_max])
+        while data:
+            output += frames.frame(DATA, 0, stream.stream_id, data[: self.payload_max])
+            data = data[self.payload_max :]
         self._write(output)
         return True
 
@@ -122,8 +117,7 @@ class FrameWriter:
         """End a stream with this frame, after its queued data."""
         if stream.unsent:
             stream.last_frame = last_frame
-            self._backlog_responses += 1
-            self.backlog += sum(map(len, stream.unsent))
+            self._count_backlog(1, sum(map(len, stream.unsent)))
         else:
             self._write(last_frame)
             self._response_sent(stream)
@@ -145,8 +139,7 @@ class FrameWriter:
         if not stream.unsent:
             return
         if stream.last_frame is not None:
-            self._backlog_responses -= 1
-            self.backlog -= sum(map(len, stream.unsent))
+            self._count_backlog(-1, -sum(map(len, stream.unsent)))
         stream.unsent = None
         self._blocked.pop(stream, None)
         self._ready.pop(stream, None)
@@ -216,18 +209,24 @@ class FrameWriter:
         self.window -= len(part)
         stream.window_offset -= len(part)
         if stream.last_frame is not None:
-            self.backlog -= len(part)
+            self._count_backlog(0 if unsent else -1, -len(part))
         self._write(frames.frame(DATA, 0, stream.stream_id, part))
         if unsent:
             self._ready[stream] = None
             return
         on_sent, stream.on_sent = stream.on_sent, None
         if stream.last_frame is not None:
-            self._backlog_responses -= 1
             self._write(stream.last_frame)
             self._response_sent(stream)
         if on_sent is not None:
             on_sent()
+
+    def _count_backlog(self, responses: int, size: int) -> None:
+        self._backlog_responses += responses
+        self.backlog += size
+        self.congested = self._backlog_responses > 1 and (
+            self.backlog >= _BACKLOG_BYTES or self._backlog_responses > _BACKLOG_RESPONSES
+        )
 
     def _queue(self, stream: Stream, parts: Sequence[bytes]) -> None:
         stream.unsent = deque(memoryview(part) for part in parts if part)

@@ -276,6 +276,18 @@ def test_clients_may_ping_after_each_response() -> None:
     assert not client.network.closed
 
 
+@pytest.mark.parametrize(("responses", "pings", "immediate"), [(0, 1, 1), (1, 1, 0), (1, 2, 2)])
+def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int, pings: int, immediate: int) -> None:
+    """Otherwise grpc-go pings after every response, which doubles the packets for sequential requests."""
+    client, acknowledgement = Client(EchoServer()).connect(), frame(frames.PING, frames.ACK, 0, b"12345678")
+    for _ in range(responses):
+        client.ask(b"x")
+    ping(client, pings, every=0)
+    assert client.network.written.count(acknowledgement) == immediate
+    client.loop.advance(0.1)
+    assert client.network.written.count(acknowledgement) == pings
+
+
 def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
     client = Client(EchoServer(KeepalivePolicy(ping_after_s=10, ping_timeout_s=5))).connect()
     client.loop.advance(11)
