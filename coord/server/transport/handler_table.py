@@ -130,7 +130,7 @@ class Table:
         self.learner = learner
         self.slow_seconds = slow_seconds
         self.serving = True
-        self.client_versions: defaultdict[str | bytes, int] = defaultdict(int)
+        self.client_versions: defaultdict[str, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
     def __iter__(self) -> Iterator[Row]:
@@ -249,9 +249,9 @@ class Table:
 
     def _count_version(self, ctx: Context) -> None:
         version = ctx.call.metadata.get("client-api-version", "unknown")
+        if isinstance(version, bytes):
+            raise Refused(statuses.INVALID_CLIENT_API_VERSION)
         if version not in self.client_versions and version != "unknown":
-            if isinstance(version, bytes):
-                raise Refused(statuses.INVALID_CLIENT_API_VERSION)
             anonymous = self.authorizer is not None and not ctx.identity.user
             if anonymous or len(version) > _VERSION_LENGTH_MAX or len(self.client_versions) >= _VERSIONS_MAX:
                 version = "other"
