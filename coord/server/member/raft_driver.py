@@ -2,7 +2,7 @@
 
 The on-disk log is read only once, at startup. Raft reads the entries that it sends to followers from memory, so the
 history kept for slow followers is limited by a number of entries, not by segments. A single-member cluster truncates
-applied entries immediately: a member that joins later starts with a snapshot.
+applied entries after each write: a member that joins later starts with a snapshot.
 """
 
 from __future__ import annotations
@@ -119,8 +119,9 @@ class RaftDriver(RaftNode):
         if done is not None:
             self._store(done)
         super().advance()
-        if done is not None and done.committed and self.sole_member and not self._core.log.deferred_change:
-            self._log.compact(done.committed[-1].index)
+        log = self._core.log
+        if self.sole_member and not log.deferred_change and log.applied >= self._log.first_index():
+            self._log.compact(log.applied)
 
     def _store(self, done: Ready) -> None:
         """Copy the newly persisted entries to the in-memory log."""

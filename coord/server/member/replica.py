@@ -32,6 +32,7 @@ from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.reads import ReadIndexQueue
 from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Entry, ReadState, Ready
+from coord.server.runtime.invariant import invariant
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.pending import Chained, Pending, after
@@ -346,21 +347,10 @@ class Replica:
             self._forwarded.submit()
         if not self._writing and self._consensus.leader and self._group_commit.is_complete(len(self._queue)):
             self._submit_queue()
+        self._take_output()
         while not self._writing and self._consensus.has_ready():
-            ready = self._consensus.ready()
-            if ready.messages:
-                self.send(ready.messages)
-            if ready.entries or ready.hard_state is not None:
-                self._writing, self._write_began = True, self._loop.time()
-                if self._log_writer.persist(ready, partial(self._persisted, ready)):
-                    self._writing = False
-            self._handle_ready(ready)
-            if not self._writing:
-                self._finish_batch(ready)
-        if self._writing:  # a slow disk must not delay heartbeats or lease renewals
-            self._receive_read_states(self._consensus.take_read_states())
-            if messages := self._consensus.take_messages():
-                self.send(messages)
+            self._start_batch(self._consensus.ready())
+            self._take_output()
         if not self._apply_scheduled and (self._committed or self._reads or self._stopping):
             if not self.scheduler.exhausted:
                 self.scheduler.charge(self._apply_slice())
@@ -386,27 +376,43 @@ class Replica:
             self._group_commit.skip_next_delay()
             self._queued_bytes = sum(len(data) for _, _, data in self._queue)
 
-    def _handle_ready(self, ready: Ready) -> None:
-        """Handle the parts of a batch that need not be persisted first."""
-        self._committed.extend(ready.committed)
-        for entry in ready.committed:
+    def _take_output(self) -> None:
+        """Handle everything that needs no write. A slow disk must not delay heartbeats, reads or earlier entries."""
+        consensus = self._consensus
+        for entry in consensus.take_committed():
+            self._committed.append(entry)
             self._committed_bytes += len(entry.data)
             if entry.kind == CONF_CHANGE:
                 self._last_change = entry.index
-                self._consensus.defer_changes(True)
+                consensus.defer_changes(True)
+        if states := consensus.take_read_states():
+            self._receive_read_states(states)
+        if messages := consensus.take_messages():
+            self.send(messages)
+
+    def _start_batch(self, ready: Ready) -> None:
+        """Start writing a batch, and handle the parts that need not be persisted first."""
+        invariant(not ready.committed, "entries were committed between `_take_output` and the next batch")
+        if ready.messages:
+            self.send(ready.messages)
+        if ready.entries or ready.hard_state is not None:
+            self._write_began = self._loop.time()
+            self._writing = not self._log_writer.persist(ready, partial(self._persisted, ready))
         if ready.snapshot is not None:
             self._restoring = Pending()
         if ready.soft_state is not None:
             self._reads.retry(self._loop.time(), now_due=True)
             for call in self.on_role_change:
                 call()
-        self._receive_read_states(ready.read_states)
+        if ready.read_states:
+            self._receive_read_states(ready.read_states)
+        if not self._writing:
+            self._finish_batch(ready)
 
     def _receive_read_states(self, states: list[ReadState]) -> None:
-        if states:
-            self._reads.receive(states, self._loop.time())
-            for request_id in self._reads.pop_ready(0):  # reads from `confirm_leader`
-                self._release(request_id)
+        self._reads.receive(states, self._loop.time())
+        for request_id in self._reads.pop_ready(0):  # reads from `confirm_leader`
+            self._release(request_id)
 
     def _persisted(self, ready: Ready) -> None:
         """Handle a persisted batch. Start the next write before applying it, so that the two overlap."""

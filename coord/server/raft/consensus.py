@@ -11,6 +11,9 @@ For each batch, the replica must:
 4. Call `advance` before taking the next batch, and after calling `apply_conf_change` for the configuration changes in
    `committed`.
 
+The parts of a batch that need no write can also be taken separately, even while an earlier batch is being written; see
+`RaftNode.take_messages`, `take_read_states` and `take_committed`.
+
 A leader counts its own log, and a candidate its own vote, only after `advance`, so commits and elections never depend
 on data that is not yet on disk.
 

@@ -37,7 +37,7 @@ class Log:
 
     Attributes:
         committed: Index of the last committed entry. Entries up to it never change.
-        applied: Index of the last entry that was returned as committed and acknowledged by `advance`.
+        applied: Index of the last entry that was handed off, by `advance` or `take_committed`.
         deferred_change: True while the caller has yet to apply a configuration change at or below `applied`.
     """
 

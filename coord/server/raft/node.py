@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from coord.server.raft import election, membership, reading, receiving, replication, roles
 from coord.server.raft.configuration import ConfChange
-from coord.server.raft.consensus import NORMAL, ConfState, HardState, ReadState, Ready, Role, SoftState
+from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, ReadState, Ready, Role, SoftState
 from coord.server.raft.core import Core
 from coord.server.raft.log import Storage
 from coord.server.raft.messages import Kind, Message
@@ -50,6 +50,7 @@ class RaftNode:
         """
         self._core = Core(settings, storage)
         self._last_hard_state, _ = storage.initial_state()
+        self._last_commit = self._last_hard_state.commit  # as of the last `ready` or `take_committed`
         self._last_soft_state = SoftState(0, Role.FOLLOWER)
         self._current_ready: Ready | None = None  # returned by `ready`, awaiting `advance`
         roles.reset_election_timeout(self._core)
@@ -183,7 +184,7 @@ class RaftNode:
         if self._current_ready is not None:
             return False
         core, log = self._core, self._core.log
-        if log.unstable.entries or log.committed != self._last_hard_state.commit:  # most common cases first
+        if log.unstable.entries or log.committed != self._last_commit:  # most common cases first
             return True
         if core.broadcast_due or core.reads.queued:
             self._build_messages()
@@ -222,6 +223,7 @@ class RaftNode:
             vote_changed or bool(entries) or snapshot is not None,
         )
         core.read_states, core.messages, core.messages_after_sync = [], [], []
+        self._last_commit = log.committed
         if vote_changed or log.committed != last.commit:
             ready.hard_state = self._last_hard_state = HardState(core.term, core.vote, log.committed)
         if core.leader != self._last_soft_state.leader or core.role is not self._last_soft_state.role:
@@ -234,14 +236,33 @@ class RaftNode:
         A slow disk must not delay heartbeats, or the followers would elect a new leader. These messages are not
         included in the next `Ready`.
         """
-        self._build_messages()
-        messages, self._core.messages = self._core.messages, []
+        core = self._core
+        if core.broadcast_due or core.reads.queued:
+            self._build_messages()
+        messages, core.messages = core.messages, []
         return messages
 
     def take_read_states(self) -> list[ReadState]:
         """Like `take_messages`, for confirmed reads. Their indexes are committed, so they need no local write."""
         states, self._core.read_states = self._core.read_states, []
         return states
+
+    def take_committed(self) -> list[Entry]:
+        """Like `take_messages`, for all entries that are committed and already on the local disk.
+
+        They count as applied immediately. The new commit index is persisted with the next `Ready`.
+        """
+        log, ready, taken = self._core.log, self._current_ready, []
+        if log.committed > log.applied and (ready is None or not ready.committed):
+            self._last_commit = log.committed
+            while entries := log.next_committed():
+                self._hand_off(entries)
+                taken += entries
+        return taken
+
+    def _hand_off(self, committed: list[Entry]) -> None:
+        self._core.log.applied_to(committed[-1].index)
+        replication.release_uncommitted(self._core, committed)
 
     def advance(self) -> None:
         """Signal that the current batch has been persisted and sent, and its committed entries handed off.
@@ -260,8 +281,7 @@ class RaftNode:
             last = ready.entries[-1]
             log.unstable.stable_to(last.index, last.term)
         if ready.committed:
-            log.applied_to(ready.committed[-1].index)
-            replication.release_uncommitted(core, ready.committed)
+            self._hand_off(ready.committed)
         if core.role is Role.LEADER:
             if ready.entries:
                 replication.acknowledge_self(core)

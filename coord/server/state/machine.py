@@ -117,15 +117,17 @@ class StateMachine:
         if not answered:
             # This must come after the permission check, so that every member checks the same keys.
             drop_reads(envelope)
+            if kind == "put":  # most of a follower's entries; they need no header
+                return self._put(envelope.put, answered=False)
         return handler(getattr(envelope, kind, kind))
 
-    def _put(self, request: pb.PutRequest) -> pb.PutResponse | Steps[pb.PutResponse]:
+    def _put(self, request: pb.PutRequest, *, answered: bool = True) -> pb.PutResponse | Steps[pb.PutResponse]:
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
         previous = writer.put(request)
         self.store.commit()
-        response = pb.PutResponse.FromString(self.header_field())
+        response = pb.PutResponse.FromString(self.header_field() if answered else b"")
         if previous is not None:
             response.prev_kv.MergeFromString(previous)
         return self._publish_steps(response) if self.watch_hub.unpublished else response

@@ -18,6 +18,7 @@ from coord.server.member.replica import Replica
 from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
+from coord.server.raft.messages import Kind, Message
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.pending import Pending
@@ -220,23 +221,29 @@ def test_the_next_write_starts_before_the_last_is_applied() -> None:
     run(check)
 
 
-def test_heartbeats_are_sent_during_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_and_committed_entries_do_not_wait_for_a_write() -> None:
     async def test() -> None:
         bench = Bench()
         replica = await bench.start()
-        sent: list[list[str]] = []
-        waiting = [["heartbeat"], [], ["later"]]
-        replica.send = lambda messages: sent.append(list(messages))
-        monkeypatch.setattr(bench.consensus, "take_messages", lambda: waiting.pop(0))
-        replica.propose(put=put(b"k"))
+        sent: list[Message] = []
+        replica.send = sent.extend
+        bench.consensus.apply_conf_change(ConfChange(ChangeKind.ADD_VOTER, 8))
+        first = replica.propose(put=put(b"a"))
         await turn()
-        assert sent == [["heartbeat"]]
-        replica.tick()
-        await turn()
+        written = bench.log_writer.batches[-1][-1].index
         bench.log_writer.sync()
+        second = replica.propose(put=put(b"b"))
+        await turn()
+        sent.clear()
         replica.tick()
         await turn()
-        assert sent == [["heartbeat"]], "without a write in progress, they are sent with the batches"
+        assert [message.kind for message in sent] == [Kind.HEARTBEAT]
+        assert not first.done
+        replica.step([Message(Kind.APP_RESP, IDENTITY.member_id, 8, replica.term, index=written + 1)])
+        await turn()
+        assert (first.done, second.done) == (True, False), "the second entry is not on this member's disk yet"
+        bench.log_writer.sync()
+        assert second.done
 
     run(test)
 
