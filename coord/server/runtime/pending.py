@@ -25,7 +25,7 @@ class Pending(Generic[T]):
         self.done = False
         self.error: BaseException | None = None
         self._value: T | None = None
-        self._listeners: tuple[Callable[[Pending[T]], None], ...] = ()
+        self._listeners: list[Callable[[Pending[T]], None]] = []
 
     def result(self) -> T:
         """The result.
@@ -45,13 +45,13 @@ class Pending(Generic[T]):
         if self.done:
             listener(self)
         else:
-            self._listeners += (listener,)
+            self._listeners.append(listener)
 
     def resolve(self, value: T) -> None:
         """Set the result. Ignored if already done, since a timeout may have fired first."""
         if not self.done:
             self.done, self._value = True, value
-            listeners, self._listeners = self._listeners, ()
+            listeners, self._listeners = self._listeners, []
             for listener in listeners:
                 listener(self)
 

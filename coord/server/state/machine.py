@@ -116,15 +116,17 @@ class StateMachine:
             self.auth.authorize(kind, envelope)
         if not answered:
             # This must come after the permission check, so that every member checks the same keys.
-            drop_reads(envelope)
-            if kind == "put":  # most of a follower's entries; they need no header
+            if kind == "put":  # most of a follower's entries
                 return self._put(envelope.put, answered=False)
+            drop_reads(envelope)
         return handler(getattr(envelope, kind, kind))
 
     def _put(self, request: pb.PutRequest, *, answered: bool = True) -> pb.PutResponse | Steps[pb.PutResponse]:
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
+        if not answered:
+            request.prev_kv = False
         previous = writer.put(request)
         self.store.commit()
         response = pb.PutResponse.FromString(self.header_field() if answered else b"")
