@@ -80,14 +80,19 @@ class KvApi:
             Refused: If the request is invalid, or its revision is not available.
         """
         if len(request.ListFields()) == 1 and (key := request.key) and not self._auth.enabled:
-            if (barrier := self._replica.read_barrier()) is None:
-                return self._state.get(key)
-            return Chained(barrier, partial(self._read, ctx, request))
+            barrier = self._replica.read_barrier()
+            return self._state.get(key) if barrier is None else Chained(barrier, partial(self._get, ctx, request))
         check_range(request)
         barrier = None if request.serializable else self._replica.read_barrier()
         if barrier is None and not request.range_end and not self._auth.enabled:
             return self._state.range(request)
         return after(barrier, lambda: self._read(ctx, request))
+
+    def _get(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
+        """Like `_read`, for a request that has only a key."""
+        if self._auth.enabled or self._must_wait(ctx):
+            return self._read(ctx, request)
+        return self._charged(self._state.get(request.key))
 
     def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
         if self._auth.enabled:

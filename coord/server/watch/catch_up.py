@@ -81,8 +81,8 @@ def _add_to_batch(
         cost += 1
         for change in changes:
             size = len(change[1])
-            if watcher.matches(change[0]) and not (watcher.no_delete if change[2] else watcher.no_put):
-                selected.append(encode_change(store, main, change, watcher.prev_kv))
+            if watcher.matches(change[0]) and not watcher.options.excludes(change[2]):
+                selected.append(encode_change(store, main, change, watcher.options.prev_kv))
                 size += len(selected[-1])
             cost += 1 + size // UNIT_BYTES
             yield 2 + size // UNIT_BYTES

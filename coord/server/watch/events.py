@@ -3,7 +3,7 @@
 from coord.server.mvcc.records import encode_event, is_creation
 from coord.server.mvcc.store import Change, Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps
-from coord.server.watch.stream import Watcher
+from coord.server.watch.stream import Options
 
 
 class RevisionEvents:
@@ -21,17 +21,17 @@ class RevisionEvents:
         self._plain: dict[int, bytes] = {}
         self._with_previous: dict[int, bytes] = {}
 
-    def select(self, watcher: Watcher, positions: list[int]) -> Steps[list[bytes]]:
-        """Return the events for the changes at `positions` that pass the watcher's filters."""
+    def select(self, options: Options, positions: list[int]) -> Steps[list[bytes]]:
+        """Return the events for the changes at `positions` that pass the filters."""
         selected = []
-        cache = self._with_previous if watcher.prev_kv else self._plain
+        cache = self._with_previous if options.prev_kv else self._plain
         for at in positions:
             yield 1
-            if watcher.no_delete if self._changes[at][2] else watcher.no_put:
+            if options.excludes(self._changes[at][2]):
                 continue
             event = cache.get(at)
             if event is None:
-                event = cache[at] = encode_change(self._store, self._revision, self._changes[at], watcher.prev_kv)
+                event = cache[at] = encode_change(self._store, self._revision, self._changes[at], options.prev_kv)
                 if len(event) > UNIT_BYTES:
                     yield len(event) // UNIT_BYTES
             selected.append(event)

@@ -19,7 +19,9 @@ Source: etcd server/storage/mvcc/watchable_store.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from coord.server.mvcc.store import Change, Store
@@ -28,10 +30,12 @@ from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.watch.catch_up import is_batch_full, is_batch_small, read_backlog, send_batch
 from coord.server.watch.events import RevisionEvents
 from coord.server.watch.index import WatcherIndex
-from coord.server.watch.stream import Watcher, WatchQuota, WatchStream
+from coord.server.watch.stream import Options, Watcher, WatchQuota, WatchStream
 
 _EVENTS_PER_UNIT: Final = 32
 _FLUSHED_BYTES: Final = 1 << 16
+_OPTIONS: Final = attrgetter("options")
+_DELIVERY_UNITS: Final = STEP // 8
 _WRITE_UNITS: Final = 5
 """The cost of a write: each stream that receives events is written to after the step."""
 
@@ -90,27 +94,31 @@ class WatchHub:
             yield 1 + len(groups) // 4
         events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
         for group, positions in matches.values():
-            by_options: dict[tuple[bool, bool, bool], tuple[list[bytes], int, int]] = {}
-            units = 0
-            for watcher in list(group):
-                options = watcher.prev_kv, watcher.no_put, watcher.no_delete
-                if (delivery := by_options.get(options)) is None:
-                    delivery = by_options[options] = _delivery((yield from events.select(watcher, positions)))
-                selected, size, cost = delivery
-                units += cost
-                # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
-                if selected and watcher.synced and watcher.next_revision <= revision:
-                    stream = watcher.stream
-                    if not stream.queue:
-                        units += _WRITE_UNITS
-                    if not stream.enqueue_events(watcher, header, selected, size):
-                        self._fall_behind(watcher, revision)
-                        stream.block(watcher)
-                if units >= STEP // 8:
-                    yield units
-                    units = 0
-            yield units
+            by_options: dict[Options, list[bytes]] = {}
+            for options, watchers in groupby(list(group), _OPTIONS):
+                if options not in by_options:
+                    by_options[options] = yield from events.select(options, positions)
+                yield from self._deliver(watchers, header, by_options[options])
         self.unpublished = []
+
+    def _deliver(self, watchers: Iterable[Watcher], header: bytes, events: list[bytes]) -> Steps[None]:
+        """Queue the same events of the current revision for all of these watchers."""
+        revision, size, units = self._store.revision, sum(map(len, events)), 0
+        # The work for one watcher includes copying the events, unless they are too large to be flushed.
+        cost = 1 + len(events) // _EVENTS_PER_UNIT + min(size, _FLUSHED_BYTES) // UNIT_BYTES
+        for watcher in watchers:
+            # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
+            if events and watcher.synced and watcher.next_revision <= revision:
+                stream = watcher.stream
+                if not stream.queue:
+                    units += _WRITE_UNITS
+                if not stream.enqueue_events(watcher, header, events, size):
+                    self._fall_behind(watcher, revision)
+                    stream.block(watcher)
+            if (units := units + cost) >= _DELIVERY_UNITS:
+                yield units
+                units = 0
+        yield units
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
         self._synced.remove(watcher, watcher.start, watcher.end)
@@ -229,9 +237,3 @@ class WatchHub:
             "slow_watchers": len(self.lagging) + sum(len(stream.blocked) for stream in self.streams),
             "pending_responses": sum(map(len, self.streams)),
         }
-
-
-def _delivery(events: list[bytes]) -> tuple[list[bytes], int, int]:
-    """Return the events, their size and the work for one watcher, which includes copying all but very large events."""
-    size = sum(map(len, events))
-    return events, size, 1 + len(events) // _EVENTS_PER_UNIT + min(size, _FLUSHED_BYTES) // UNIT_BYTES

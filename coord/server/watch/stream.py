@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from coord._wire.rpc_pb2 import WatchCreateRequest
 from coord._wire.statuses import WATCH_COMPACTED, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE
@@ -26,6 +26,18 @@ _FRAGMENT: Final = b"\x38\x01"
 _NO_EVENTS: Final[list[bytes]] = []
 
 
+class Options(NamedTuple):
+    """Which events a watcher gets, and whether they include the previous value."""
+
+    no_put: bool = False
+    no_delete: bool = False
+    prev_kv: bool = False
+
+    def excludes(self, deleted: bool) -> bool:
+        """Return whether a deletion, or otherwise a put, is filtered out."""
+        return self.no_delete if deleted else self.no_put
+
+
 @dataclass(eq=False, slots=True)
 class Watcher:
     """A single watch: its key range and delivery progress."""
@@ -34,12 +46,10 @@ class Watcher:
     id: int
     start: bytes
     end: bytes | None  # exclusive; b"" for a single key, None for no upper bound
+    options: Options
     start_revision: int = 0
     next_revision: int = 0  # the first revision still to be delivered; does not advance while synced
     synced: bool = False
-    no_put: bool = False
-    no_delete: bool = False
-    prev_kv: bool = False
     fragment: bool = False
     progress: bool = False
     id_field: bytes = b""  # the encoded ID
@@ -148,12 +158,10 @@ class WatchStream:
             return self.refuse(WATCH_DUPLICATE_ID)
         if self.quota.watcher_bytes >= QUOTA_WATCHER_BYTES:
             return self.refuse(TOO_MANY_WATCHERS)
-        watcher = Watcher(self, watch_id, start, end, id_field=_field_id(watch_id))
+        options = Options(NO_PUT in request.filters, NO_DELETE in request.filters, request.prev_kv)
+        watcher = Watcher(self, watch_id, start, end, options, id_field=_field_id(watch_id))
         self.quota.watcher_bytes += watcher.size
-        filters = list(request.filters)
-        watcher.no_put, watcher.no_delete = NO_PUT in filters, NO_DELETE in filters
-        watcher.prev_kv, watcher.fragment = request.prev_kv, request.fragment
-        watcher.progress = request.progress_notify
+        watcher.fragment, watcher.progress = request.fragment, request.progress_notify
         watcher.start_revision = request.start_revision
         self.watchers[watch_id] = watcher
         self._enqueue(self._hub.header() + watcher.id_field + _CREATED)
