@@ -21,7 +21,9 @@ PUT = "put --val-size 256 --key-size 8 --sequential-keys --key-space-size 100000
 RANGE = "range k --total"
 RENEW = "lease-keepalive --total"
 STM = "stm --keys 10000 --total"
-WATCH = "watch --streams 10 --watch-per-stream 100 --watched-key-total 10 --key-space-size 10 --put-total"
+# With random keys, some are watched twice, and the same server's result varies by a factor of two between rounds.
+WATCHED_KEYS = "--watched-key-total 10 --key-space-size 10 --sequential-keys"
+WATCH = f"watch --streams 10 --watch-per-stream 100 {WATCHED_KEYS} --put-total"
 WATCH_LATENCY = "--precise watch-latency --put-rate 200 --put-total"
 TIMEOUT = 40
 

@@ -179,14 +179,13 @@ class _Call(Stream):
         """
         if len(data) < at + PREFIX_BYTES:
             return PREFIX_BYTES
-        size: int
         compressed, size = PREFIX.unpack_from(data, at)
         if compressed:
             raise Refused(Status(statuses.INTERNAL, "grpc: compressed flag set with identity or empty encoding"))
         if size > self._method.receive_bytes_max:
             text = f"grpc: received message larger than max ({size} vs. {self._method.receive_bytes_max})"
             raise Refused(Status(statuses.RESOURCE_EXHAUSTED, text))
-        return PREFIX_BYTES + size
+        return PREFIX_BYTES + int(size)
 
     def _add_to_buffer(self, data: bytes) -> None:
         self._buffer += data
