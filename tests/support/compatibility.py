@@ -102,6 +102,7 @@ _DIFFERENT_FLAGS = {
     **dict.fromkeys(("cors", "host-whitelist", "enable-v2"), "a different default on loopback addresses"),
     "max-concurrent-streams": "10,000 by default, whereas etcd has no limit",
     **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
+    "warning-unary-request-duration": "similar slow calls to one method are logged at most ten times a second",
     "cipher-suites": "no suites with RC4 or 3DES",
     "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
     + ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag),

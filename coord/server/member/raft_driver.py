@@ -143,7 +143,7 @@ class RaftDriver(RaftNode):
         if self.sole_member:
             return
         self._set_snapshot(mark.index, mark.conf)
-        # Never beyond the batches reported by `advance`: Raft may read the entries of the current batch once more.
+        # Never beyond the entries that Raft has handed off, because it may read the others once more.
         last, needed = min(mark.index, self._core.log.applied), self._retained_indexes(mark.index)
         size_limit = self._log.compaction_index(last, RETAINED_BYTES if needed else CATCH_UP_BYTES)
         index = max(min(mark.index - self._catch_up, last, *needed), size_limit)

@@ -1,7 +1,7 @@
 """The interface between the replica and its consensus core.
 
 The core is a pure state machine: it takes ticks, proposals and messages as input and returns work in `Ready` batches.
-For each batch, the replica must:
+For each batch, the caller must:
 
 1. Persist `snapshot`, then `entries` and `hard_state`. The entries may overwrite existing ones, so truncate the log at
    the first entry's index. If `must_sync` is false, no fsync is needed and losing `hard_state` is safe.
@@ -12,7 +12,8 @@ For each batch, the replica must:
    `committed`.
 
 The parts of a batch that need no write can also be taken separately, even while an earlier batch is being written; see
-`RaftNode.take_messages`, `take_read_states` and `take_committed`.
+`RaftNode.take_messages`, `take_read_states` and `take_committed`. The replica does so before each batch, so its batches
+have no committed entries.
 
 A leader counts its own log, and a candidate its own vote, only after `advance`, so commits and elections never depend
 on data that is not yet on disk.

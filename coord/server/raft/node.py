@@ -250,7 +250,8 @@ class RaftNode:
     def take_committed(self) -> list[Entry]:
         """Like `take_messages`, for all entries that are committed and already on the local disk.
 
-        They count as applied immediately. The new commit index is persisted with the next `Ready`.
+        They count as applied immediately, so see `defer_changes`. The new commit index needs no `Ready` of its own; the
+        next one includes it.
         """
         log, ready, taken = self._core.log, self._current_ready, []
         if log.committed > log.applied and (ready is None or not ready.committed):

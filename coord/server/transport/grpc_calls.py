@@ -337,10 +337,10 @@ class _StreamingCall(_Call):
             del buffer[:at]
         elif self._refusal is not None:
             raise Refused(self._refusal)
-        elif not self.complete:
-            self._update_window()
-        elif buffer or self._needs_request:
+        elif self.complete and (buffer or self._needs_request):
             raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+        if limit:  # no complete request is left
+            self._update_window()
         return requests
 
 

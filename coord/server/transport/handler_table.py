@@ -45,7 +45,7 @@ _LATENCY_BUCKETS_S = tuple(0.0001 * 2**n for n in range(17))
 
 _SLOW_LOG_INTERVAL_S = 0.1
 """Minimum time between log lines about slow calls to one method. A line costs as much as a put, so logging all of them
-would halve the throughput of a server that is already overloaded."""
+slows down a server that is already overloaded."""
 
 
 @dataclass(slots=True)
@@ -55,7 +55,8 @@ class RowMetrics:
     started: int = 0
     codes: defaultdict[int, int] = field(default_factory=lambda: defaultdict(int))  # faster than a Counter
     seconds: Histogram = field(default_factory=lambda: Histogram(_LATENCY_BUCKETS_S))
-    quiet_until: float = 0.0  # slow calls are not logged before this time
+    logged_at: float = 0.0  # when the last slow call was logged
+    logged_seconds: float = 0.0  # how long that call took
 
 
 @dataclass(slots=True)
@@ -168,9 +169,8 @@ class Table:
         metrics = row.metrics
         metrics.codes[code] += 1
         metrics.seconds.observe(seconds)
-        if seconds > self.slow_seconds and (now := monotonic()) >= metrics.quiet_until:
-            metrics.quiet_until = now + _SLOW_LOG_INTERVAL_S
-            _log.warning("request stats", method=row.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
+        if seconds > self.slow_seconds:
+            _log_slow_call(row, code, seconds)
 
     async def stream(self, row: Row, ctx: Context, stream: Any) -> None:
         """Handle a stream from start to finish.
@@ -258,6 +258,14 @@ class Table:
         self.client_versions[version] += 1
 
 
+def _log_slow_call(row: Row, code: int, seconds: float) -> None:
+    """Log a slow call, unless one that took about as long has just been logged."""
+    metrics, now = row.metrics, monotonic()
+    if now >= metrics.logged_at + _SLOW_LOG_INTERVAL_S or seconds > 2 * metrics.logged_seconds:
+        metrics.logged_at, metrics.logged_seconds = now, seconds
+        _log.warning("request stats", method=row.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
+
+
 async def _answer_each(row: Row, ctx: Context, stream: CallStream) -> None:
     while (request := await stream.receive()) is not None:
         responses = row.handler(ctx, [request])
@@ -282,7 +290,7 @@ def decode(row: Row, raw: bytes) -> Any:
 
 
 class Call(Protocol):
-    """A transport's view of one call. Method names match grpcio's `ServicerContext`."""
+    """A transport's view of one call."""
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:

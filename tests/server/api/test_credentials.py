@@ -164,6 +164,19 @@ def test_nobody_gets_a_lease_from_the_lock_service() -> None:
     run(scenario)
 
 
+def test_a_waiting_read_is_checked_if_authentication_is_enabled_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(bench: Bench) -> None:
+        barrier: Pending[None] = Pending()
+        monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
+        answer = bench.table.rows[methods.KV_RANGE.path].handler(Context(FakeCall()), pb.RangeRequest(key=b"secret"))
+        await enable_users(bench)
+        barrier.resolve(None)
+        with pytest.raises(Refused, match="user name is empty"):
+            await answer
+
+    run(scenario)
+
+
 def test_the_keys_of_a_lease_are_checked_on_a_member_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(bench: Bench) -> None:
         bench.replica.propose(user_add=pb.AuthUserAddRequest(name="ann"))

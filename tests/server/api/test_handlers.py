@@ -365,6 +365,21 @@ def test_a_transaction_that_reads_much_leaves_the_loop_to_others() -> None:
     run(scenario)
 
 
+def test_small_reads_that_a_barrier_releases_share_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(bench: Bench) -> None:
+        await bench.put(b"k", bytes(1_000_000))
+        read = pb.RangeRequest(key=b"k")
+        txn = pb.TxnRequest(success=[pb.RequestOp(request_range=read)])
+        for method, request in ((methods.KV_RANGE, read), (methods.KV_TXN, txn)):
+            monkeypatch.setattr(bench.replica, "read_barrier", Mock(return_value=(barrier := Pending[None]())))
+            answers = [bench.table.rows[method.path].handler(Context(FakeCall()), request) for _ in range(20)]
+            barrier.resolve(None)
+            assert not answers[-1].done
+            await asyncio.gather(*(each.wait() for each in answers))
+
+    run(scenario)
+
+
 def test_small_reads_see_nothing_of_an_unfinished_deletion() -> None:
     async def scenario(bench: Bench) -> None:
         for number in range(2000):

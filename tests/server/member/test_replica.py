@@ -227,7 +227,8 @@ def test_heartbeats_and_committed_entries_do_not_wait_for_a_write() -> None:
         replica = await bench.start()
         sent: list[Message] = []
         replica.send = sent.extend
-        bench.consensus.apply_conf_change(ConfChange(ChangeKind.ADD_VOTER, 8))
+        for follower in (8, 9):
+            bench.consensus.apply_conf_change(ConfChange(ChangeKind.ADD_VOTER, follower))
         first = replica.propose(put=put(b"a"))
         await turn()
         written = bench.log_writer.batches[-1][-1].index
@@ -237,10 +238,13 @@ def test_heartbeats_and_committed_entries_do_not_wait_for_a_write() -> None:
         sent.clear()
         replica.tick()
         await turn()
-        assert [message.kind for message in sent] == [Kind.HEARTBEAT]
+        assert [message.kind for message in sent] == [Kind.HEARTBEAT] * 2
         assert not first.done
-        replica.step([Message(Kind.APP_RESP, IDENTITY.member_id, 8, replica.term, index=written + 1)])
+        replica.step(
+            Message(Kind.APP_RESP, IDENTITY.member_id, each, replica.term, index=written + 1) for each in (8, 9)
+        )
         await turn()
+        assert replica.commit == written + 1
         assert (first.done, second.done) == (True, False), "the second entry is not on this member's disk yet"
         bench.log_writer.sync()
         assert second.done

@@ -558,6 +558,24 @@ def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: py
     play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
 
 
+def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
+    batches: list[Pending[list[bytes]]] = []
+
+    def handler(ctx: Context, requests: list[Any]) -> Any:
+        batches.append(Pending())
+        return batches[-1]
+
+    async def what(bench: Bench) -> None:
+        call, request = bench.begin(_renewal(1)), message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+        for _ in range(STREAM_WINDOW // len(request) + 1):
+            bench.h2.send_data(call, request)  # raises an exception if the window is closed
+            bench.exchange()
+            batches.pop().resolve([b""])
+            await bench.turn()
+
+    play(methods.LEASE_KEEP_ALIVE, handler, what)
+
+
 def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_calls, "_CONNECTION_REQUESTS", 100)
     sizes: list[int] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 from unittest.mock import Mock, patch
@@ -115,14 +116,13 @@ def test_calls_are_counted_by_code() -> None:
 
 
 def test_slow_calls_are_logged_at_a_limited_rate(caplog: pytest.LogCaptureFixture) -> None:
-    """Logging all of them halved the throughput of an overloaded server."""
     row = Row(methods.KV_PUT, lambda ctx, request: b"")
     table = Table([row], slow_seconds=0.3)
-    with patch("coord.server.transport.handler_table.monotonic", side_effect=[5.0, 5.01, 5.02, 6.0]):
-        for seconds in (0.1, 1, 1, 1, 1):
+    with patch("coord.server.transport.handler_table.monotonic", side_effect=[5.0, 5.01, 5.02, 5.03, 6.0]):
+        for seconds in (0.1, 1, 1.1, 7, 1.2, 1.3):
             table.record(row, statuses.OK, seconds)
-    assert caplog.text.count("request stats") == 2
-    assert row.metrics.seconds.count == 5
+    assert re.findall(r"[\d.]+ms", caplog.text) == ["1000.0ms", "7000.0ms", "1300.0ms"]
+    assert row.metrics.seconds.count == 6
 
 
 def test_streams_are_counted_while_they_are_open() -> None:

@@ -99,6 +99,7 @@ class History:
                 self.revisions[revision] = [event for event in events if event.revision == revision]
 
     def check(self) -> None:
+        require(len(self._log) > 1, "no committed entries were observed, so they were not checked")
         events = [event for revision in self.revisions.values() for event in revision]
         self._check_writes(events)
         self._check_reads()

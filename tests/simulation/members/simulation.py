@@ -18,6 +18,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.raft_driver import RaftDriver
+from coord.server.member.replica import Replica
 from coord.server.runtime import logs
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
@@ -75,13 +76,15 @@ class Simulation:
 
     @contextlib.contextmanager
     def _taps(self) -> Iterator[None]:
-        """Observe the committed entries and the log messages of all members."""
+        """Observe the committed entries, the installed snapshots and the log messages of all members."""
 
-        def ready(raft: RaftDriver, real: Any = RaftDriver.ready) -> Any:
-            batch = real(raft)
-            self.history.saw_entries(batch.committed)
-            self.clients.counts["snapshots"] += any(message.snapshot for message in batch.messages)
-            return batch
+        def take_committed(raft: RaftDriver, real: Any = RaftDriver.take_committed) -> Any:
+            self.history.saw_entries(entries := real(raft))
+            return entries
+
+        def finish_restore(replica: Replica, *arguments: Any, real: Any = Replica.finish_restore) -> None:
+            self.clients.counts["snapshots"] += 1
+            real(replica, *arguments)
 
         def log(record: logging.LogRecord) -> None:
             self.world.note(record.getMessage())
@@ -93,7 +96,8 @@ class Simulation:
         logger.setLevel(logging.INFO if self._verbose else logging.ERROR)
         try:
             with (
-                mock.patch.object(RaftDriver, "ready", ready),
+                mock.patch.object(RaftDriver, "take_committed", take_committed),
+                mock.patch.object(Replica, "finish_restore", finish_restore),
                 mock.patch.multiple(logger, handlers=[handler], propagate=False),
             ):
                 yield

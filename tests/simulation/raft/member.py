@@ -169,15 +169,18 @@ class Member:
             return
         if self._current_ready is None:
             self.pump()
-        elif self._shape.talkative:
-            self._send_checked(self.node.take_messages())
+        else:
+            self._take_output(self.node)
 
     # --- Ready batches
 
     def pump(self) -> None:
         """Process Readys until one must wait for the disk."""
         node = self.node
-        while node is not None and self._current_ready is None and node.has_ready():
+        while node is not None and self._current_ready is None:
+            self._take_output(node)
+            if self.node is None or not node.has_ready():
+                return
             self._current_ready = ready = node.ready()
             self._rules.check_ready(self, ready)
             self._send_checked(ready.messages)
@@ -193,6 +196,11 @@ class Member:
                 self.disk.hold(ready.hard_state)
             self._finish(ready)
             node = self.node
+
+    def _take_output(self, node: RaftNode) -> None:
+        if self._shape.talkative:
+            self._send_checked(node.take_messages())
+            self._apply(node.take_committed())
 
     def _send_checked(self, messages: list[Message]) -> None:
         if messages:

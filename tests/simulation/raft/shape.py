@@ -38,7 +38,7 @@ class Shape:
         loss, twice, late: Probabilities that a message is lost, duplicated, or much delayed.
         disk, disk_spread: A sync takes between `disk` and `disk + disk_spread`.
         batching: Probability that a member waits for more input before it processes a Ready.
-        talkative: Whether a member sends messages while its disk writes, or with the next Ready.
+        talkative: Whether a member takes messages and committed entries at any time, or only with the next Ready.
         late_apply: Whether committed entries are applied after the sync of their Ready, or before.
         drift: Maximum relative difference between clocks.
         faults: Faults that may happen.

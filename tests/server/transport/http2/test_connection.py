@@ -288,6 +288,17 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
     assert client.network.written.count(acknowledgement) == pings
 
 
+def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> None:
+    client, acknowledgement = Client(EchoServer()).connect(), frame(frames.PING, frames.ACK, 0, b"12345678")
+    for expected in (0, 2, 0):
+        client.ask(b"x")
+        ping(client, 1, every=0)
+        assert client.network.written.count(acknowledgement) == expected
+    client.connection.data_received(frame(frames.PING, 0, 0, b"short"))
+    client.loop.advance(0.1)
+    assert acknowledgement not in client.network.written
+
+
 def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
     client = Client(EchoServer(KeepalivePolicy(ping_after_s=10, ping_timeout_s=5))).connect()
     client.loop.advance(11)
