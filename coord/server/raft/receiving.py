@@ -71,14 +71,16 @@ def _answer_earlier_term(core: Core, message: Message) -> None:
     """Notify the sender of the higher term if it would not learn of it otherwise.
 
     A partitioned member may increase its term. When it rejoins, it ignores the leader, whose term is lower, and the
-    others ignore its vote requests. Responding forces the leader to step down. Likewise, a pre-candidate with a lower
-    term could wait forever if no other member can win an election.
+    others ignore its vote requests. Responding forces the leader to step down. Likewise, a candidate with a lower term
+    could wait forever if no other member can win an election. etcd responds only to pre-candidates.
     """
     settings = core.settings
     if message.kind in (Kind.HEARTBEAT, Kind.APP) and (settings.check_quorum or settings.pre_vote):
         core.send(Kind.APP_RESP, message.sender)
     elif message.kind is Kind.PRE_VOTE:
         core.send(Kind.PRE_VOTE_RESP, message.sender, reject=True)
+    elif message.kind is Kind.VOTE:
+        core.send(Kind.VOTE_RESP, message.sender, reject=True)
 
 
 # --- Proposals

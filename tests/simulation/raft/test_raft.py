@@ -30,6 +30,11 @@ def test_members_that_missed_a_membership_change_catch_up() -> None:
         raft_mutants.seed(0, routed=True)(position).run()
 
 
+def test_a_candidate_learns_of_a_higher_term_from_its_voters() -> None:
+    """In this schedule, a removed member raises a voter's term faster than the only possible leader raises its own."""
+    Simulation(487).run()
+
+
 def test_a_seed_is_one_schedule() -> None:
     first, second = Simulation(7), Simulation(7)
     first.run()
