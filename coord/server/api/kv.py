@@ -79,6 +79,7 @@ class KvApi:
         Raises:
             Refused: If the request is invalid, or its revision is not available.
         """
+        # Most requests have only a key, and inspecting all other fields takes as long as the read.
         if len(request.ListFields()) == 1 and (key := request.key) and not self._auth.enabled:
             barrier = self._replica.read_barrier()
             return self._state.get(key) if barrier is None else Chained(barrier, partial(self._get, ctx, request))

@@ -61,7 +61,7 @@ class Alarms:
 
     def is_set(self, alarm: int) -> bool:
         """Return whether any member has this alarm."""
-        return any(kind == alarm for kind, _ in self._active) if self._active else False
+        return bool(self._active) and any(kind == alarm for kind, _ in self._active)
 
     def check(self, kind: str, envelope: Envelope) -> None:
         """Check that no alarm blocks a command.

@@ -104,7 +104,6 @@ def is_congested(call: object) -> bool:
     return isinstance(call, _Call) and call._connection.writer.congested
 
 
-_SERVER_STREAM = Kind.SERVER_STREAM
 _OK = Status(statuses.OK, "")
 _NOT_ONE_MESSAGE = Status(statuses.INTERNAL, "a unary request must be exactly one message")
 DEADLINE_EXCEEDED = Status(statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
@@ -142,7 +141,7 @@ class _Call(Stream):
     def __init__(
         self, method: ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
     ) -> None:
-        Stream.__init__(self, stream_id)
+        Stream.__init__(self, stream_id)  # `super()` is slow in Python 3.11, and this runs for every call
         self.metadata = headers.metadata
         self._method = method
         self._connection = connection
@@ -288,7 +287,7 @@ class _StreamingCall(_Call):
     ) -> None:
         _Call.__init__(self, method, connection, stream_id, headers)
         self._headers_sent = False
-        self._needs_request = method.row.method.kind is _SERVER_STREAM
+        self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
         self._refusal: Status | None = None
         context, timeout = Context(self), headers.timeout
         self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
