@@ -182,7 +182,7 @@ def test_a_snapshot_is_installed_in_place(tmp_path: Path, compacted: bool) -> No
 @pytest.mark.parametrize(
     ("step", "installed"),
     [
-        ("wal.log.encode_mark", False),
+        ("log", False),
         ("files.RealFiles.replace_database", True),
         ("lmdb_backend.LmdbBackend.reopen", True),
         (None, True),
@@ -193,10 +193,18 @@ def test_a_member_starts_after_a_crash_during_the_installation(
 ) -> None:
     configs: list[ServerConfig] = []
 
+    def crash_at_snapshot(ready: Any, done: object) -> bool:
+        if ready.snapshot is not None:
+            raise OSError("crash")
+        return True
+
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
         configs.append(follower.config)
         await fall_behind(leader, follower, lambda: write(leader, b"missed"))
-        with patch(f"coord.server.storage.{step}", side_effect=OSError("crash")) if step else nullcontext():
+        crash: Any = patch(f"coord.server.storage.{step}", side_effect=OSError("crash")) if step else nullcontext()
+        if step == "log":  # only the follower's: the other members may still be writing their own snapshot marks
+            crash = patch.object(follower.member._log_writer, "persist", side_effect=crash_at_snapshot)
+        with crash:
             await until(lambda: follower.failure is not None if step else follower.member.state.revision > 1)
 
     async def restart() -> None:
