@@ -20,7 +20,8 @@ FLAGS = [
     "--lease-checkpoint-interval=1s",
 ]
 TTL = 600
-USED = 6  # age of a lease in seconds when its leader stops
+USED = 10
+"""Age of a lease in seconds when its leader stops. The interval of checkpoints and rounding can give back three."""
 
 
 def remaining(members: list[ServerProcess], lease: int) -> float:
