@@ -380,13 +380,18 @@ def test_small_reads_that_a_barrier_releases_share_the_budget(monkeypatch: pytes
     run(scenario)
 
 
+async def begin_long_deletion(bench: Bench) -> None:
+    """Write 2,000 keys, and return once some of them, but not all, have been deleted again."""
+    for number in range(2000):
+        bench.replica.propose(put=pb.PutRequest(key=b"%04d" % number))
+    bench.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
+    while not bench.state.store.changed:  # noqa: ASYNC110 - nothing announces the first step
+        await asyncio.sleep(0)
+
+
 def test_small_reads_see_nothing_of_an_unfinished_deletion() -> None:
     async def scenario(bench: Bench) -> None:
-        for number in range(2000):
-            bench.replica.propose(put=pb.PutRequest(key=b"%04d" % number))
-        bench.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
-        while not bench.state.store.changed:  # noqa: ASYNC110 - nothing announces the first step
-            await asyncio.sleep(0)
+        await begin_long_deletion(bench)
         read, exists = pb.RangeRequest(key=b"0000"), pb.Compare(key=b"0000", target="VERSION", version=1)
         found = pb.RangeResponse.FromString(bench.state.get(b"0000"))
         assert (found.header.revision, found.count) == (2001, 1)
@@ -399,11 +404,7 @@ def test_small_reads_see_nothing_of_an_unfinished_deletion() -> None:
 
 def test_a_snapshot_contains_the_whole_of_a_long_deletion() -> None:
     async def scenario(bench: Bench) -> None:
-        for number in range(2000):
-            bench.replica.propose(put=pb.PutRequest(key=b"%04d" % number))
-        bench.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
-        while not bench.state.store.changed:  # noqa: ASYNC110 - nothing announces the first step
-            await asyncio.sleep(0)
+        await begin_long_deletion(bench)
         async with bench.member.open_state() as state:
             assert len(list(state.scan(Bucket.KEY))) == 4000
 
