@@ -138,8 +138,8 @@ class Decoder(Generic[T]):
         Raises:
             BadHeaders: If the block is invalid, or its headers are larger than `LIST_BYTES`.
         """
-        if (cached := self._cache.get(block)) is not None:
-            return cached
+        if block in self._cache:
+            return self._cache[block]
         try:
             headers, unchanged, size = self._read(block)
         except IndexError:

@@ -28,19 +28,20 @@ def test_every_huffman_string_is_decoded(text: bytes) -> None:
     assert unpack(HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH).encode(text)) == text
 
 
-def test_equal_blocks_are_decoded_once() -> None:
+@pytest.mark.parametrize("result", [None, "status"])
+def test_equal_blocks_are_decoded_once(result: object) -> None:
     made: list[object] = []
 
     def make(headers: object) -> object:
         made.append(headers)
-        return object()
+        return result
 
     decoder = Decoder(make)
     encoder = hpack.Encoder()
     first = encoder.encode([(b"a", b"b")])
     again = encoder.encode([(b"a", b"b")])
     decoder.decode(first)
-    assert decoder.decode(again) is decoder.decode(again)
+    assert decoder.decode(again) is decoder.decode(again) is result
     assert len(made) == 2
 
 
