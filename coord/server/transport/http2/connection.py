@@ -224,6 +224,8 @@ class Connection(asyncio.Protocol):
     def _flush(self) -> None:
         if self._output:
             output, self._output, self._output_bytes = self._output, [], 0
+            if self._monitor.acknowledge_at <= self._loop.time():
+                output.append(self._monitor.take_acknowledgement())
             if not self.transport.is_closing():
                 self.transport.write(b"".join(output))
 

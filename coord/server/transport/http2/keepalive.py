@@ -32,10 +32,14 @@ class KeepalivePolicy:
 _CLIENT_TIMEOUT_S = 120.0
 """How long a client may take to send its preface, and to read the last bytes before the connection is closed."""
 
-_ACKNOWLEDGEMENT_DELAY_S = 0.05
+_MIN_ACKNOWLEDGEMENT_DELAY_S = 0.05
 """Delay for acknowledging a ping that follows a response. To estimate bandwidth, grpc-go pings after every response
 unless a ping is outstanding. Immediate acknowledgements double the packets of a client that sends one request at a
 time."""
+
+_MAX_ACKNOWLEDGEMENT_DELAY_S = 0.2
+"""Until then, the acknowledgement waits for other output. With 100 busy connections, separate acknowledgements were
+half of the server's writes."""
 
 _KEEPALIVE_PING = frames.frame(frames.PING, 0, 0, b"are you?")
 _CLOSE_DELAY_S = 1.0
@@ -48,6 +52,7 @@ class KeepaliveMonitor:
 
     Attributes:
         last_activity: The loop time of the client's last activity.
+        acknowledge_at: The loop time from which `take_acknowledgement` should be called; infinite if none is delayed.
     """
 
     def __init__(
@@ -65,6 +70,8 @@ class KeepaliveMonitor:
         self._last_ping = -math.inf  # from the client
         self._strikes = 0
         self._acknowledgement = b""  # a delayed frame
+        self._acknowledgement_timer: asyncio.TimerHandle | None = None
+        self.acknowledge_at = math.inf
         self.last_activity = loop.time()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -123,14 +130,21 @@ class KeepaliveMonitor:
         delay = after_data and not self._acknowledgement
         self._acknowledgement += frames.frame(frames.PING, frames.ACK, 0, payload)
         if delay:
-            self._loop.call_later(_ACKNOWLEDGEMENT_DELAY_S, self._send_acknowledgement)
+            self.acknowledge_at = self.last_activity + _MIN_ACKNOWLEDGEMENT_DELAY_S
+            self._acknowledgement_timer = self._loop.call_later(_MAX_ACKNOWLEDGEMENT_DELAY_S, self._acknowledge)
         else:
-            self._send_acknowledgement()
+            self._acknowledge()
 
-    def _send_acknowledgement(self) -> None:
+    def take_acknowledgement(self) -> bytes:
+        """Return the delayed acknowledgement, which the caller must send."""
+        if self._acknowledgement_timer is not None:
+            self._acknowledgement_timer.cancel()
         acknowledgement, self._acknowledgement = self._acknowledgement, b""
-        if acknowledgement:
-            self._write(acknowledgement)
+        self.acknowledge_at, self._acknowledgement_timer = math.inf, None
+        return acknowledgement
+
+    def _acknowledge(self) -> None:
+        self._write(self.take_acknowledgement())
 
     def _set_timer(self, timer: asyncio.TimerHandle | None) -> None:
         if self._timer is not None:

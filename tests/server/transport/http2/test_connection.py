@@ -284,8 +284,18 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
         client.ask(b"x")
     ping(client, pings, every=0)
     assert client.network.written.count(acknowledgement) == immediate
-    client.loop.advance(0.1)
+    client.loop.advance(0.3)
     assert client.network.written.count(acknowledgement) == pings
+
+
+def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_delay() -> None:
+    client = Client(EchoServer()).connect()
+    client.ask(b"x")
+    client.h2.ping(b"12345678")
+    for seconds, expected in ((0, 0), (0.01, 0), (0.05, 1), (1, 1)):
+        client.loop.advance(seconds)
+        client.ask(b"x")
+        assert len(client.of(0, h2.events.PingAckReceived)) == expected
 
 
 def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> None:
@@ -295,7 +305,7 @@ def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> 
         ping(client, 1, every=0)
         assert client.network.written.count(acknowledgement) == expected
     client.connection.data_received(frame(frames.PING, 0, 0, b"short"))
-    client.loop.advance(0.1)
+    client.loop.advance(0.3)
     assert acknowledgement not in client.network.written
 
 
