@@ -79,6 +79,7 @@ _END_HEAD = bytes((0, 0, len(_ENDED_WELL), HEADERS, END_HEADERS | END_STREAM))
 
 _SECONDS_MAX = 99_999_999  # grpc-timeout has at most eight digits
 _REQUEST_DATA = struct.Struct(">HBBBLBL")
+_RESET = struct.Struct(">HBBBLL")
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
@@ -122,6 +123,11 @@ def request(stream_id: int, headers: bytes, message: bytes) -> bytes:
             message,
         )
     )
+
+
+def cancel(stream_id: int) -> bytes:
+    """Encode the RST_STREAM frame that cancels a call."""
+    return _RESET.pack(0, NUMBER.size, RST_STREAM, 0, stream_id, CANCEL)
 
 
 def answer(stream_id: int, message: bytes) -> bytes:

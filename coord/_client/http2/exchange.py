@@ -346,8 +346,7 @@ class Exchange(Generic[C]):
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
         if reset and call.stream_id:
-            code = frames.NUMBER.pack(frames.CANCEL)
-            self._outgoing.append(frames.frame(frames.RST_STREAM, 0, call.stream_id, code))
+            self._outgoing.append(frames.cancel(call.stream_id))
         call.answer = answer
         call.answered()
 

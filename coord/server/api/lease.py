@@ -6,6 +6,7 @@ Source: etcd server/etcdserver/api/v3rpc/lease.go.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
+from functools import lru_cache
 from typing import Any
 
 from coord._wire import methods, rpc_pb2
@@ -136,8 +137,8 @@ class LeaseApi:
         return self._renewals.renew(leases, self._encode_renewals)
 
     def _encode_renewals(self, leases: Sequence[int], ttls: list[int]) -> list[bytes]:
-        header, message = self._state.header_field(), rpc_pb2.LeaseKeepAliveResponse
-        return [header + message(ID=each, TTL=ttl).SerializeToString() for each, ttl in zip(leases, ttls, strict=True)]
+        header = self._state.header_field()
+        return [header + fields for fields in map(_encode_renewal, leases, ttls)]
 
     def _permitted(self, caller: Identity, leases: list[int]) -> list[int]:
         """Return the leases before the first one the caller may not renew, which fails the stream in the next batch."""
@@ -159,3 +160,9 @@ class LeaseApi:
         while not (lease_id := self._replica.new_id() & _POSITIVE) or lease_id in self._lessor:
             pass
         return lease_id
+
+
+@lru_cache(maxsize=4096)  # a lease is renewed many times, with the same result
+def _encode_renewal(lease: int, ttl: int) -> bytes:
+    """Encode a LeaseKeepAliveResponse without its header."""
+    return rpc_pb2.LeaseKeepAliveResponse(ID=lease, TTL=ttl).SerializeToString()

@@ -287,7 +287,7 @@ class _StreamingCall(_Call):
     ) -> None:
         _Call.__init__(self, method, connection, stream_id, headers)
         self._headers_sent = False
-        self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
+        self._needs_request = False
         self._refusal: Status | None = None
         context, timeout = Context(self), headers.timeout
         self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
@@ -350,6 +350,7 @@ class StreamCall(_StreamingCall):
 
     def _start(self, context: Context) -> None:
         self._cancelled = False
+        self._needs_request = self._method.row.method.kind is Kind.SERVER_STREAM
         self._wakeup: asyncio.Future[None] | None = None
         context.on_end(self._cancel)
         self._task: asyncio.Task[None] | None = asyncio.create_task(self._handle(context))
@@ -446,6 +447,19 @@ class BatchedCall(_StreamingCall):
             if (waiting := self._method.table.stream_opened(self._method.row, context)) is not None:
                 self._respond(waiting.map(lambda _: []))
         except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
+            self._end(self._status_of(error))
+
+    def data_received(self, data: bytes) -> None:
+        """Skip the buffer for a single request that need not wait. Buffering takes as long as renewing a lease."""
+        try:
+            must_wait = self._buffer or self._pending or self.unsent or self._refusal
+            if must_wait or self._context is None or self._message_size(data) != len(data):
+                _StreamingCall.data_received(self, data)
+                return
+            self._consumed += len(data)
+            self._requests.append(decode(self._method.row, data[PREFIX_BYTES:]))
+            self._respond(self._method.row.handler(self._context, self._requests))
+        except Exception as error:  # noqa: BLE001 - as above
             self._end(self._status_of(error))
 
     def _wake(self) -> None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator
+from random import Random
 from typing import Any
 
 import h2.events
 import h2.settings
 import pytest
 
-from coord._wire import methods, rpc_pb2, statuses
+from coord._wire import frames, methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
 from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
@@ -528,6 +530,48 @@ def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
     play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
 
 
+@pytest.mark.parametrize("same_call", [True, False])
+def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
+    async def what(bench: Bench) -> None:
+        call, other = bench.begin(_renewal(1)), bench.begin()
+        bench.h2.end_stream(call)
+        bench.h2.reset_stream(call if same_call else other, frames.CANCEL)
+        last = bench.call(_renewal(2))
+        assert bench.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
+        assert _renewed_ids(bench, last) == [2]
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
+    random, delayed = Random(seed), deque[Callable[[], None]]()
+
+    def handler(ctx: Context, requests: list[Any]) -> Any:
+        assert not delayed, "a batch was started before the previous one had finished"
+        responses, later = _renewed(requests[: random.randint(1, 3)]), Pending[list[bytes]]()
+        if random.random() < 0.5:
+            return responses
+        delayed.append(lambda: later.resolve(responses))
+        return later
+
+    async def what(bench: Bench) -> None:
+        call, leases = bench.begin(), list(range(1, 100))
+        data, size = b"".join(message(_renewal(each)) for each in leases), len(message(_renewal(1)))
+        while data or len(_renewed_ids(bench, call)) < len(leases):
+            at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
+            bench.h2.send_data(call, data[:at])
+            data = data[at:]
+            bench.exchange()
+            if delayed and random.random() < 0.8:
+                delayed.pop()()
+            await bench.turn(random.randrange(3))
+            assert not bench.broken
+        assert _renewed_ids(bench, call) == leases
+
+    play(methods.LEASE_KEEP_ALIVE, handler, what)
+
+
 def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
     first: Pending[list[bytes]] = Pending()
     batches: list[list[int]] = []
@@ -544,6 +588,17 @@ def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
         assert _renewed_ids(bench, call) == [1, 2, 3, 4]
 
     play(methods.LEASE_KEEP_ALIVE, handler, what)
+
+
+def test_requests_wait_while_a_response_is_unsent() -> None:
+    async def what(bench: Bench) -> None:
+        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        call = bench.begin(*map(_renewal, (1, 2, 3)))
+        bench.h2.increment_flow_control_window(1000, call)
+        await bench.turn()
+        assert _renewed_ids(bench, call) == [1, 2, 3]
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
 
 
 def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:

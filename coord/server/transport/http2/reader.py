@@ -106,10 +106,14 @@ class FrameReader:
                 if flags & PADDED:
                     payload = _unpadded(payload)
                     writer.send_window_update(stream_id, length - len(payload))
-                if flags & END_STREAM:
+                if not flags & END_STREAM:
+                    stream.data_received(payload)
+                elif length or not data.startswith(reset := frames.cancel(stream_id), end):
                     self._complete(stream, payload)
                 else:
-                    stream.data_received(payload)
+                    # etcd's Go client ends each single renewal like this, and would not read the trailers.
+                    position += len(reset)
+                    self._cancel_stream(stream_id)
             elif kind == HEADERS and flags == END_HEADERS and self.last_stream_id < stream_id <= ID_MASK:
                 self._open(stream_id, self._decoder.decode(payload))  # the usual start of a call
             else:

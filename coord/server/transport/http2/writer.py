@@ -97,7 +97,10 @@ class FrameWriter:
             False if some data is queued. `Stream.on_sent` is then called once all of it has been sent.
         """
         self.sent_data = True
-        data = b"".join([PREFIX.pack(0, len(each)) + each for each in messages])
+        if len(messages) == 1:
+            data = PREFIX.pack(0, len(messages[0])) + messages[0]
+        else:
+            data = b"".join([PREFIX.pack(0, len(each)) + each for each in messages])
         size = len(data)
         if size > self.room(stream):
             if headers:
@@ -107,10 +110,10 @@ class FrameWriter:
         self.window -= size
         stream.window_offset -= size
         output = headers
-        while data:
+        while len(data) > self.payload_max:
             output += frames.frame(DATA, 0, stream.stream_id, data[: self.payload_max])
             data = data[self.payload_max :]
-        self._write(output)
+        self._write(output + frames.frame(DATA, 0, stream.stream_id, data))
         return True
 
     def end(self, stream: Stream, last_frame: bytes) -> None:
