@@ -60,9 +60,7 @@ def value(member: Member, key: bytes) -> bytes | None:
 
 
 async def put(member: Member, key: bytes, text: bytes) -> PutResponse:
-    response = await member.replica.propose(put=PutRequest(key=key, value=text))
-    assert isinstance(response, PutResponse)
-    return response
+    return PutResponse.FromString(await member.replica.propose(put=PutRequest(key=key, value=text)))
 
 
 def test_ids_are_the_same_as_in_etcd() -> None:

@@ -153,7 +153,7 @@ def test_a_snapshot_is_installed_in_place(tmp_path: Path, compacted: bool) -> No
             await propose(lease_revoke=pb.LeaseRevokeRequest(ID=1))
             await propose(lease_grant=pb.LeaseGrantRequest(ID=2, TTL=100))
             await propose(v2=V2Command(action="set", key="/v2", value="x"))
-            revision = (await write(leader, b"w/missed", lease=2)).header.revision
+            revision = pb.PutResponse.FromString(await write(leader, b"w/missed", lease=2)).header.revision
             if compacted:
                 await propose(compaction=pb.CompactionRequest(revision=revision))
 

@@ -26,6 +26,9 @@ KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for ki
 
 _CHANGE_KINDS = {MembershipChange.REMOVE: ChangeKind.REMOVE, MembershipChange.PROMOTE: ChangeKind.ADD_VOTER}
 
+_TAGS = {field.name: varint(field.number << 3 | 2) for field in Envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
+"""The protobuf tag of each command type: its field number, and the wire type of a message."""
+
 _HEADER_TAG = 3  # the header field of etcd's request: a two-byte tag and a one-byte length
 _MARGIN = 128  # requests this far below the limit need not be measured exactly
 _SUFFIX = (1 << 48) - 1
@@ -66,14 +69,14 @@ def encode(
     """
     envelope = Envelope()  # passing the fields to the constructor takes more than twice as long
     envelope.version, envelope.request_id, envelope.member_id = VERSION, request_id, member_id
-    for field, message in body.items():
-        getattr(envelope, field).MergeFromString(message.SerializeToString())
     if user:
         envelope.user = user
         envelope.auth_revision = auth_revision
     if only_in_term:
         envelope.only_in_term = only_in_term
-    return envelope.SerializeToString()
+    ((field, message),) = body.items()
+    command = message.SerializeToString()  # copying it into the envelope would decode and encode it again
+    return b"".join((envelope.SerializeToString(), _TAGS[field], varint(len(command)), command))
 
 
 def encode_change(request_id: int, member_id: int, change: MembershipChange) -> bytes:

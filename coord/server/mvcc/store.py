@@ -44,6 +44,8 @@ accepted."""
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
 
+_RECORDS: Final = Bucket.KEY  # in Python 3.11, looking up an enum member takes as long as three calls
+
 # A record's size is unknown until it is read, and large records may follow small ones.
 _FIRST_BATCH: Final = 4
 _LARGEST_BATCH: Final = 32
@@ -102,7 +104,7 @@ class Store:
         main, sub = self.revision + 1, len(changes)
         create, version, rev_key = self.index.put(key, main, sub)
         record = encode_record(key, create, main, version, value, lease)
-        self._backend.put(Bucket.KEY, rev_key, record)
+        self._backend.put(_RECORDS, rev_key, record)
         changes.append((key, record, False))
 
     def delete(self, key: bytes) -> None:
@@ -110,7 +112,7 @@ class Store:
         changes = self._changes
         tombstone = self.index.delete(key, self.revision + 1, len(changes))
         record = encode_tombstone(key)
-        self._backend.put(Bucket.KEY, tombstone, record)
+        self._backend.put(_RECORDS, tombstone, record)
         changes.append((key, record, True))
 
     @property
@@ -151,7 +153,7 @@ class Store:
 
     def fetch(self, rev_key: bytes) -> bytes:
         """Return the record for a revision key from the index."""
-        record = self._backend.get(Bucket.KEY, rev_key)
+        record = self._backend.get(_RECORDS, rev_key)
         if record is None:
             raise InvariantBroken(f"a record in the index is missing from the backend (revision={rev_key.hex()})")
         return record
@@ -160,7 +162,7 @@ class Store:
         """Yield the records for revision keys from the index in small batches, each with its cost in work units."""
         at, count = 0, _FIRST_BATCH
         while at < len(rev_keys):
-            records = self._backend.get_many(Bucket.KEY, rev_keys[at : at + count])
+            records = self._backend.get_many(_RECORDS, rev_keys[at : at + count])
             units = len(records) + sum(map(len, records)) // UNIT_BYTES
             yield units, records
             at += count
@@ -184,19 +186,19 @@ class Store:
         if main <= self.compact_revision:
             start, end = revision_key(main, 0), revision_key(main + 1, 0)
             # The caller may pause between records, and the bucket must not change during a scan.
-            while found_pairs := list(islice(self._backend.scan(Bucket.KEY, start, end), SLICE)):
+            while found_pairs := list(islice(self._backend.scan(_RECORDS, start, end), SLICE)):
                 yield from ((rev_key, record, is_tombstone(rev_key)) for rev_key, record in found_pairs if record)
                 start = found_pairs[-1][0] + b"\0"
             return
         get = self._backend.get
         for sub in count():
             rev_key = revision_key(main, sub)
-            found = get(Bucket.KEY, rev_key)
+            found = get(_RECORDS, rev_key)
             if found:
                 yield rev_key, found, False
                 continue
             rev_key += TOMBSTONE
-            found = get(Bucket.KEY, rev_key)
+            found = get(_RECORDS, rev_key)
             if not found:
                 return
             yield rev_key, found, True
@@ -250,7 +252,7 @@ class Store:
         """Delete up to `limit` records that were dropped from the index. Return the number remaining."""
         pending_deletes, delete = self._pending_deletes, self._backend.delete
         for _ in range(min(limit, len(pending_deletes))):
-            delete(Bucket.KEY, pending_deletes.popleft())
+            delete(_RECORDS, pending_deletes.popleft())
         return len(pending_deletes)
 
     def finish_compaction(self, revision: int) -> None:
@@ -275,7 +277,7 @@ class Store:
         index = KeyIndex()
         newest = INITIAL_REVISION
         leases: dict[bytes, int] = {}
-        for rev_key, record in self._backend.scan(Bucket.KEY):
+        for rev_key, record in self._backend.scan(_RECORDS):
             newest = main_revision(rev_key)
             if not record:  # only bumps the revision (etcdutl snapshot restore --bump-revision)
                 continue

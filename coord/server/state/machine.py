@@ -33,7 +33,7 @@ from coord.server.state.v2.store import V2Store
 from coord.server.storage.backend import Backend
 from coord.server.watch.hub import WatchHub
 
-Response = Any  # a response message from rpc.proto
+Response = Any  # a response message from rpc.proto, or its encoding
 Handler = Callable[[Any], Response]
 
 
@@ -108,8 +108,7 @@ class StateMachine:
             Refused: If the command is rejected. Every member rejects it, and it has no effect. The one exception is
                 RESPONSE_TOO_LARGE, where the command was applied and only the response is lost.
         """
-        kind = str(envelope.WhichOneof("body"))
-        handler = self._handlers.get(kind, _unknown)
+        kind = envelope.WhichOneof("body") or "none"
         if self.alarms:
             self.alarms.check(kind, envelope)
         if self.auth.enabled:
@@ -119,9 +118,10 @@ class StateMachine:
             if kind == "put":  # most of a follower's entries
                 return self._put(envelope.put, answered=False)
             drop_reads(envelope)
-        return handler(getattr(envelope, kind, kind))
+        return self._handlers.get(kind, _unknown)(getattr(envelope, kind, kind))
 
-    def _put(self, request: pb.PutRequest, *, answered: bool = True) -> pb.PutResponse | Steps[pb.PutResponse]:
+    def _put(self, request: pb.PutRequest, *, answered: bool = True) -> bytes | Steps[bytes]:
+        """Write one key and return the encoded PutResponse. Building the message takes as long as the write."""
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
@@ -129,9 +129,9 @@ class StateMachine:
             request.prev_kv = False
         previous = writer.put(request)
         self.store.commit()
-        response = pb.PutResponse.FromString(self.header_field() if answered else b"")
+        response = self.header_field() if answered else b""
         if previous is not None:
-            response.prev_kv.MergeFromString(previous)
+            response += b"\x12%b%b" % (varint(len(previous)), previous)
         return self._publish_steps(response) if self.watch_hub.unpublished else response
 
     def _publish_steps(self, response: Response) -> Steps[Response]:

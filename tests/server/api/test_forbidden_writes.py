@@ -90,6 +90,6 @@ def test_a_member_that_is_behind_catches_up_before_it_refuses(monkeypatch: pytes
         put = start(bench, methods.KV_PUT, token, key=b"k")
         await bench.replica.propose(user="root", **change)
         barrier.resolve(None)
-        assert (await put).header.revision == 2
+        assert pb.PutResponse.FromString(await put).header.revision == 2
 
     run(scenario)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from operator import methodcaller
 from typing import Any, cast
 
 import pytest
@@ -82,8 +83,9 @@ def both() -> tuple[Member, Member]:
 )
 def test_a_command_reads_for_its_response_only_where_a_request_waits(body: dict[str, Any]) -> None:
     asked, unasked = both()
-    assert asked.do(**body)[0].ByteSize() > len(BIG)
-    assert unasked.do(**body)[0].ByteSize() < 200
+    size = len if "put" in body else methodcaller("ByteSize")
+    assert size(asked.do(**body)[0]) > len(BIG)
+    assert size(unasked.do(**body)[0]) < 200
     assert unasked.machine.backend._maps == asked.machine.backend._maps
 
 

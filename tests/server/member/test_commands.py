@@ -16,6 +16,13 @@ def put(size: int) -> bytes:
     return commands.encode(ID, 0x8E9A_AEDA_B51D_4DD8, {"put": PutRequest(key=b"key", value=b"v" * size)})
 
 
+@pytest.mark.parametrize("kind", commands.KIND_VERSIONS)
+def test_an_entry_is_what_protobuf_would_encode(kind: str) -> None:
+    expected = Envelope(version=commands.VERSION, request_id=ID, member_id=1, user="u", auth_revision=2, only_in_term=3)
+    (command := getattr(expected, kind)).SetInParent()
+    assert commands.encode(ID, 1, {kind: command}, "u", 2, 3) == expected.SerializeToString()
+
+
 def test_an_entry_of_a_newer_version_is_refused() -> None:
     data = Envelope(version=commands.VERSION + 1, put=PutRequest(key=b"k")).SerializeToString()
     with pytest.raises(commands.UnreadableEntry, match="newer version"):

@@ -39,7 +39,7 @@ class Machine:
         self.index += 1
         self.backend.seal(self.index, TERM)
         self.check()
-        return response
+        return pb.PutResponse.FromString(response) if "put" in body else response
 
     def check(self) -> None:
         check_key_index(self.sm.store.index)
