@@ -299,7 +299,11 @@ class Server:
         self._peers = GrpcServer(
             Table(service.rows()),
             receive_bytes_max=max_bytes,
-            keepalive=KeepalivePolicy(min_ping_interval_s=_PEER_PING_INTERVAL_S, permit_without_stream=True),
+            keepalive=KeepalivePolicy(
+                min_ping_interval_s=_PEER_PING_INTERVAL_S,
+                permit_without_stream=True,
+                max_acknowledgement_delay_s=0,  # a delay would use up part of the peers' short ping timeout
+            ),
             on_error=self._handler_failed,
             http=partial(service.accept, max_bytes, self._handler_failed),
             callers="peer",

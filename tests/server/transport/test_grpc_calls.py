@@ -543,6 +543,17 @@ def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(sa
     play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
 
 
+def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
+    async def what(bench: Bench) -> None:
+        call = bench.begin()
+        bench.h2.send_data(call, message(_renewal(1)), end_stream=True)
+        bench.h2.reset_stream(call, frames.CANCEL)
+        bench.exchange()
+        assert bench.codes == {statuses.OK: 1}
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
     random, delayed = Random(seed), deque[Callable[[], None]]()

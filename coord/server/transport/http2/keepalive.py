@@ -11,7 +11,7 @@ from coord.server.transport.http2.stream import ignore
 
 @dataclass(frozen=True, slots=True)
 class KeepalivePolicy:
-    """Connection limits and keepalive settings, named after their gRPC equivalents.
+    """Connection limits and keepalive settings, mostly named after their gRPC equivalents.
 
     Attributes:
         max_concurrent_streams: Maximum number of open calls per connection.
@@ -20,6 +20,8 @@ class KeepalivePolicy:
             two hours.
         ping_after_s: Ping a client that has been silent for this long; 0 for never.
         ping_timeout_s: Abort the connection if the client stays silent for this long after a ping.
+        max_acknowledgement_delay_s: How long a delayed ping acknowledgement waits for other output. With 100 busy
+            connections, separate acknowledgements were half of the server's writes.
     """
 
     max_concurrent_streams: int = 10_000
@@ -27,6 +29,7 @@ class KeepalivePolicy:
     permit_without_stream: bool = False
     ping_after_s: float = 7200.0
     ping_timeout_s: float = 20.0
+    max_acknowledgement_delay_s: float = 0.2
 
 
 _CLIENT_TIMEOUT_S = 120.0
@@ -36,10 +39,6 @@ _MIN_ACKNOWLEDGEMENT_DELAY_S = 0.05
 """Delay for acknowledging a ping that follows a response. To estimate bandwidth, grpc-go pings after every response
 unless a ping is outstanding. Immediate acknowledgements double the packets of a client that sends one request at a
 time."""
-
-_MAX_ACKNOWLEDGEMENT_DELAY_S = 0.2
-"""Until then, the acknowledgement waits for other output. With 100 busy connections, separate acknowledgements were
-half of the server's writes."""
 
 _KEEPALIVE_PING = frames.frame(frames.PING, 0, 0, b"are you?")
 _CLOSE_DELAY_S = 1.0
@@ -131,7 +130,8 @@ class KeepaliveMonitor:
         self._acknowledgement += frames.frame(frames.PING, frames.ACK, 0, payload)
         if delay:
             self.acknowledge_at = self.last_activity + _MIN_ACKNOWLEDGEMENT_DELAY_S
-            self._acknowledgement_timer = self._loop.call_later(_MAX_ACKNOWLEDGEMENT_DELAY_S, self._acknowledge)
+            latest = self._policy.max_acknowledgement_delay_s
+            self._acknowledgement_timer = self._loop.call_later(latest, self._acknowledge)
         else:
             self._acknowledge()
 

@@ -288,6 +288,14 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
     assert client.network.written.count(acknowledgement) == pings
 
 
+def test_the_delay_of_acknowledgements_can_be_disabled() -> None:
+    client = Client(EchoServer(KeepalivePolicy(max_acknowledgement_delay_s=0))).connect()
+    client.ask(b"x")
+    client.h2.ping(b"12345678")
+    client.exchange()
+    assert client.of(0, h2.events.PingAckReceived)
+
+
 def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_delay() -> None:
     client = Client(EchoServer()).connect()
     client.ask(b"x")
