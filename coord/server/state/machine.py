@@ -121,7 +121,7 @@ class StateMachine:
         return self._handlers.get(kind, _unknown)(getattr(envelope, kind, kind))
 
     def _put(self, request: pb.PutRequest, *, answered: bool = True) -> bytes | Steps[bytes]:
-        """Write one key and return the encoded PutResponse. Building the message takes as long as the write."""
+        """Write one key and return the encoded PutResponse. The caller only sends it, so no message is built."""
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
