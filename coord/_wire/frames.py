@@ -125,9 +125,9 @@ def request(stream_id: int, headers: bytes, message: bytes) -> bytes:
     )
 
 
-def cancel(stream_id: int) -> bytes:
-    """Encode the RST_STREAM frame that cancels a call."""
-    return _RESET.pack(0, NUMBER.size, RST_STREAM, 0, stream_id, CANCEL)
+def reset(stream_id: int, code: int) -> bytes:
+    """Encode an RST_STREAM frame."""
+    return _RESET.pack(0, NUMBER.size, RST_STREAM, 0, stream_id, code)
 
 
 def answer(stream_id: int, message: bytes) -> bytes:

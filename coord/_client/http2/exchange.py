@@ -346,7 +346,7 @@ class Exchange(Generic[C]):
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
         if reset and call.stream_id:
-            self._outgoing.append(frames.cancel(call.stream_id))
+            self._outgoing.append(frames.reset(call.stream_id, frames.CANCEL))
         call.answer = answer
         call.answered()
 

@@ -108,7 +108,7 @@ class FrameReader:
                     writer.send_window_update(stream_id, length - len(payload))
                 if not flags & END_STREAM:
                     stream.data_received(payload)
-                elif length or not data.startswith(reset := frames.cancel(stream_id), end):
+                elif length or not data.startswith(reset := frames.reset(stream_id, frames.CANCEL), end):
                     self._complete(stream, payload)
                 else:
                     # etcd's Go client ends each single renewal like this, and would not read the trailers.

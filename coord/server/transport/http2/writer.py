@@ -131,7 +131,7 @@ class FrameWriter:
 
     def reset_stream(self, stream_id: int, code: int) -> None:
         """Send RST_STREAM."""
-        self._write(frames.frame(frames.RST_STREAM, 0, stream_id, frames.NUMBER.pack(code)))
+        self._write(frames.reset(stream_id, code))
 
     def send_window_update(self, stream_id: int, increment: int) -> None:
         """Let the client send more on a stream, or on the connection if `stream_id` is 0."""
