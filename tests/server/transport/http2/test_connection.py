@@ -284,7 +284,7 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
         client.ask(b"x")
     ping(client, pings, every=0)
     assert client.network.written.count(acknowledgement) == immediate
-    client.loop.advance(0.3)
+    client.loop.advance(0.201)
     assert client.network.written.count(acknowledgement) == pings
 
 
@@ -313,7 +313,7 @@ def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> 
         ping(client, 1, every=0)
         assert client.network.written.count(acknowledgement) == expected
     client.connection.data_received(frame(frames.PING, 0, 0, b"short"))
-    client.loop.advance(0.3)
+    client.loop.advance(0.201)
     assert acknowledgement not in client.network.written
 
 

@@ -39,7 +39,7 @@ def test_requests_of_a_client_that_reads_slowly_are_handled() -> None:
     assert len(client.network.written) < 200_000
     before = len(client.network.written)
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
-    client.loop.advance(0.3)
+    client.loop.advance(0.201)
     assert client.network.written[before:] == frame(frames.PING, frames.ACK, 0, b"12345678")
     other = send_request(client, b"x")
     assert len(client.network.written) < 200_000
