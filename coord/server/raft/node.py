@@ -186,8 +186,7 @@ class RaftNode:
         core, log = self._core, self._core.log
         if log.unstable.entries or log.committed != self._last_commit:  # most common cases first
             return True
-        if core.broadcast_due or core.reads.queued:
-            self._build_messages()
+        self._build_messages()
         return bool(
             log.max_appliable_index() > log.applied
             or core.messages
@@ -208,8 +207,7 @@ class RaftNode:
         """
         invariant(self._current_ready is None, "ready was called before the previous batch was advanced")
         core, log, last = self._core, self._core.log, self._last_hard_state
-        if core.broadcast_due or core.reads.queued:
-            self._build_messages()
+        self._build_messages()
         entries, snapshot = log.unstable.entries[:], log.unstable.snapshot
         vote_changed = core.term != last.term or core.vote != last.vote
         ready = self._current_ready = Ready(
@@ -237,8 +235,7 @@ class RaftNode:
         included in the next `Ready`.
         """
         core = self._core
-        if core.broadcast_due or core.reads.queued:
-            self._build_messages()
+        self._build_messages()
         messages, core.messages = core.messages, []
         return messages
 

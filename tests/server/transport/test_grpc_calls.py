@@ -601,6 +601,24 @@ def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
     play(methods.LEASE_KEEP_ALIVE, handler, what)
 
 
+def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
+    first: Pending[list[bytes]] = Pending()
+
+    async def what(bench: Bench) -> None:
+        call = bench.begin(_renewal(1), _renewal(2))
+        stream = bench.connection.streams[call]
+        assert isinstance(stream, BatchedCall)
+        stream.refuse(statuses.TOO_MANY_REQUESTS)
+        first.resolve(_renewed([_renewal(1)]))
+        bench.h2.send_data(call, message(_renewal(3)))
+        bench.exchange()
+        await bench.turn()
+        assert _renewed_ids(bench, call) == [1]
+        assert bench.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
+
+    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first, what)
+
+
 def test_requests_wait_while_a_response_is_unsent() -> None:
     async def what(bench: Bench) -> None:
         bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
