@@ -8,9 +8,9 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, locks, memory, scale, server
+from benchmarks.suites import failover, locks, memory, profile, scale, server
 
-SUITES = {"server": server, "locks": locks, "failover": failover, "scale": scale, "memory": memory}
+SUITES = {"server": server, "locks": locks, "failover": failover, "scale": scale, "memory": memory, "profile": profile}
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -16,6 +16,9 @@ from tests.support.servers import ServerMissing
 SERVERS = {"coord": "bundled", "etcd": "etcd37"}
 """The servers under comparison, and their kinds in `tests.support.servers`."""
 
+FLOOR = "floor"
+"""The name of the server in `benchmarks.floor` as a subject."""
+
 MAX_FAILURES = 2
 
 
@@ -81,13 +84,16 @@ class Run:
 
     @contextmanager
     def progress(self, title: str) -> Iterator[None]:
-        """Print the title, and then the medians of the figures that the block records."""
+        """Print the title, and then the medians of the values that the block records."""
         print(f"  {title} ...", flush=True)
-        known, started = len(self.samples), time.monotonic()
+        known = {(figure, name) for figure, subjects in self.samples.items() for name in subjects}
+        started = time.monotonic()
         yield
-        for figure, subjects in list(self.samples.items())[known:]:
-            medians = "; ".join(f"{name} {number(statistics.median(each))}" for name, each in subjects.items())
-            print(f"    {figure.label} ({figure.unit}): {medians}")
+        for figure, subjects in self.samples.items():
+            new = {name: statistics.median(each) for name, each in subjects.items() if (figure, name) not in known}
+            if new:
+                medians = "; ".join(f"{name} {number(median)}" for name, median in new.items())
+                print(f"    {figure.label} ({figure.unit}): {medians}")
         print(f"    took {time.monotonic() - started:.0f} s", flush=True)
 
 

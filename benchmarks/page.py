@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from benchmarks.measuring import number
+from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
 from tests.support.servers import ROOT
 
@@ -24,8 +24,7 @@ def render(text: str, results: Results) -> str:
         name = match[1]
         if name not in results:
             return f"<!-- {name} -->\n<!-- /{name} -->"
-        figures = results[name]["figures"]
-        rows = lock_rows(figures) if name == "locks" else etcd_rows(figures)
+        rows = ROWS.get(name, etcd_rows)(results[name]["figures"])
         return f"<!-- {name} -->\n{table(rows)}\n\n{caption(results[name])}\n<!-- /{name} -->"
 
     return re.sub(r"<!-- (\w+) -->.*?<!-- /\1 -->", section, text, flags=re.DOTALL)
@@ -38,22 +37,35 @@ def etcd_rows(figures: dict[str, Series]) -> list[list[str]]:
     ]
 
 
+def server_rows(figures: dict[str, Series]) -> list[list[str]]:
+    floors = ["floor's ratio", *(ratio(series, "etcd", subject=FLOOR) for series in figures.values())]
+    return [[*row, floor] for row, floor in zip(etcd_rows(figures), floors, strict=True)]
+
+
+def subject_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each subject, with a column for each figure."""
+    return [["", *(f"{label} ({series['unit']})" for label, series in figures.items())]] + [
+        [subject, *(value(series, subject) for series in figures.values())]
+        for subject in next(iter(figures.values()))["rounds"]
+    ]
+
+
 def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
     """Return a row for each lock. The ratio column follows the first figure and is based on it."""
-    first, *others = figures.values()
-    labels = [f"{label} ({series['unit']})" for label, series in figures.items()]
-    return [["", labels[0], "ratio", *labels[1:]]] + [
-        [lock, value(first, lock), ratio(first, lock), *(value(series, lock) for series in others)]
-        for lock in first["rounds"]
-    ]
+    first = next(iter(figures.values()))
+    ratios = ["ratio", *(ratio(first, lock) for lock in first["rounds"])]
+    return [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
+
+
+ROWS = {"server": server_rows, "locks": lock_rows, "profile": subject_rows}
 
 
 def value(series: Series, subject: str) -> str:
     return number(medians(series)[subject]) if subject in series["rounds"] else MISSING
 
 
-def ratio(series: Series, other: str) -> str:
-    found = advantage(series, "coord", other)
+def ratio(series: Series, other: str, *, subject: str = "coord") -> str:
+    found = advantage(series, subject, other)
     return MISSING if found is None else f"{found:.2f}"
 
 

@@ -11,7 +11,7 @@ import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.measuring import number
+from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, advantage, medians
 from benchmarks.suites import locks
 from tests.support.servers import ROOT
@@ -58,7 +58,7 @@ def server_plot(figures: dict[str, Series]) -> Figure:
 
 
 def locks_plot(figures: dict[str, Series]) -> Figure:
-    names = list(next(iter(figures.values()))["rounds"])
+    names = [name for name in next(iter(figures.values()))["rounds"] if name != FLOOR]
     colors = [BLUE if name.startswith("coord") else GRAY for name in names]
     figure = Figure(figsize=(10, 3.6), layout="constrained")
     panels = figure.subplots(1, len(LOCK_PANELS), sharey=True)

@@ -14,9 +14,11 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from benchmarks.measuring import Figure, Run, Sample
+from benchmarks import floor
+from benchmarks.measuring import FLOOR, Figure, Run, Sample
 from benchmarks.processes import Child
-from benchmarks.rivals import RIVALS, Lock
+from benchmarks.rivals import RIVALS, Lock, coord_lock
+from tests.support.servers import running
 
 CYCLE = Figure("lock and unlock", "ms")
 HANDOVER = Figure("handover", "ms")
@@ -50,7 +52,9 @@ def measure(run: Run) -> None:
                 run.versions |= rival.versions()
                 cycle(lock, run.size(WARMUP_CYCLES))
                 addresses[name], cycles[name] = address, partial(cycle, lock, CYCLES)
-        run.compare("free lock", cycles, rounds=7)
+        lock = stack.enter_context(coord_lock(stack.enter_context(running(floor.__name__)).endpoint))
+        cycle(lock, run.size(WARMUP_CYCLES))
+        run.compare("free lock", cycles | {FLOOR: partial(cycle, lock, CYCLES)}, rounds=7)
         contests = {name: partial(contest, name, address) for name, address in addresses.items()}
         run.compare(f"{CONTENDERS} contenders", contests, rounds=3)
         with run.progress("killed holder"):

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 import subprocess
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
 
 import coord
-from benchmarks.measuring import SERVERS, Figure, Run, Sample
+from benchmarks import floor
+from benchmarks.measuring import FLOOR, SERVERS, Figure, Run, Sample
 from benchmarks.programs import etcd_version
 from tests.support import golang
-from tests.support.servers import leader_of, running_cluster
+from tests.support.servers import ServerProcess, leader_of, running_cluster
 
 ONE = "--conns 1 --clients 1"
 HUNDRED = "--conns 10 --clients 100"
@@ -58,24 +60,25 @@ WORKLOADS = [
 
 def measure(run: Run) -> None:
     run.versions["etcd"] = etcd_version()
-    tool = str(golang.program("benchmark"))
     for workload in WORKLOADS:
         with run.attempt(workload.label), ExitStack() as stack:
             subjects = {}
-            for name, kind in SERVERS.items():
-                endpoints = start(stack, kind, workload)
-                command = [tool, "--endpoints", endpoints, *workload.arguments.split(), str(run.size(workload.total))]
-                subjects[name] = partial(invoke, command, workload)
+            for name, kind in (SERVERS | {FLOOR: floor.__name__}).items():
+                _, subjects[name] = stack.enter_context(prepared(kind, workload, run))
             run.compare(workload.label, subjects, rounds=5)
 
 
-def start(stack: ExitStack, kind: str, workload: Workload) -> str:
-    """Start a cluster that contains the key `k`, and return the endpoints for the workload."""
-    members = stack.enter_context(running_cluster(kind, workload.members))
-    leader = leader_of(members)
-    with coord.connect(leader.endpoint) as client:
-        client.put("k", "v" * 256)
-    return leader.endpoint if workload.leader_only else ",".join(member.endpoint for member in members)
+@contextmanager
+def prepared(kind: str, workload: Workload, run: Run) -> Iterator[tuple[ServerProcess, Callable[[], Sample]]]:
+    """Start a cluster that contains the key `k`. Yield its leader, and a function that runs the workload once."""
+    tool = str(golang.program("benchmark"))
+    with running_cluster(kind, workload.members) as members:
+        leader = leader_of(members)
+        with coord.connect(leader.endpoint) as client:
+            client.put("k", "v" * 256)
+        endpoints = leader.endpoint if workload.leader_only else ",".join(member.endpoint for member in members)
+        command = [tool, "--endpoints", endpoints, *workload.arguments.split(), str(run.size(workload.total))]
+        yield leader, partial(invoke, command, workload)
 
 
 def invoke(command: list[str], workload: Workload) -> Sample:

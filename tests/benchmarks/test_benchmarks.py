@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import page, results
+import coord
+from benchmarks import floor, page, results, sampler
 from benchmarks.__main__ import SUITES
 from benchmarks.measuring import MAX_FAILURES, Figure, Run
 from benchmarks.suites.locks import HANDOVER, IN_ORDER, LONGEST_WAIT, Turn, summarize
+from tests.support.servers import ROOT, running_cluster
 
 
 def test_the_page_shows_the_saved_results() -> None:
@@ -44,3 +46,25 @@ def test_a_turn_that_overtakes_a_waiter_is_out_of_order() -> None:
 def test_overlapping_turns_are_an_error() -> None:
     with pytest.raises(RuntimeError, match="at the same time"):
         summarize([Turn(requested=0, acquired=0, released=2), Turn(requested=0, acquired=1, released=3)])
+
+
+def test_the_floor_serves_a_lock_and_needs_a_majority() -> None:
+    with running_cluster(floor.__name__) as (member, *others), coord.connect(member.endpoint) as client:
+        with client.lock("x"):
+            assert client.get("k")
+        for other in others:
+            other.pause()
+        with pytest.raises(coord.errors.CoordError):
+            client.put("k", "v", timeout=0.3)
+        with pytest.raises(coord.errors.CoordError):
+            client.get("k", timeout=0.3)
+        for other in others:
+            other.resume()
+
+
+@pytest.mark.parametrize("pattern", [pattern for patterns in sampler.PARTS.values() for pattern in patterns])
+def test_the_parts_of_the_profile_exist(pattern: str) -> None:
+    """After a rename, a part's time would silently be attributed to another."""
+    path, _, function = pattern.partition(":")
+    assert (ROOT / path).exists()
+    assert not function or f"def {function}(" in (ROOT / path).read_text(encoding="utf-8")

@@ -64,6 +64,8 @@ def command(kind: str) -> list[str]:
     """
     if kind == "bundled":
         return [sys.executable, "-m", "coord.server"]
+    if kind.startswith("benchmarks."):
+        return [sys.executable, "-m", kind]
     if kind == "etcd34":
         return [_etcd34()]
     try:
@@ -143,7 +145,7 @@ class ServerProcess:
         """Prepare the server without starting it.
 
         Args:
-            kind: One of `KINDS`, or `ETCD`.
+            kind: One of `KINDS`, `ETCD`, or the name of a server module in `benchmarks`.
             flags: Additional etcd flags.
             env: Additional environment variables.
             data_dir: If given, `close` does not remove it.
@@ -216,7 +218,7 @@ class ServerProcess:
         if not reported and self.kind != "bundled":  # on its own, it does not bootstrap a cluster
             flags.append(f"--initial-cluster={given.get('--name', 'default')}={self.peer_url}")
         # 3.4 writes unstructured text by default
-        return flags if self.kind == "bundled" else [*flags, "--logger=zap"]
+        return [*flags, "--logger=zap"] if self.kind.startswith("etcd") else flags
 
     def wait_ready(self, seconds: float = _READY_SECONDS) -> None:
         """Wait until a linearizable read succeeds.
