@@ -103,7 +103,7 @@ def test_a_living_leader_keeps_its_term(tmp_path: Path, fault: str) -> None:
                 )
                 await until(lambda: leader_id not in follower.member.network.senders)
                 follower.member.network._peer_refused(leader_id)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.15)
             if fault == "one link":
                 leader.member.network._update_members()
                 await put(leader)
@@ -111,6 +111,22 @@ def test_a_living_leader_keeps_its_term(tmp_path: Path, fault: str) -> None:
         assert [each.member.replica.term for each in (leader, follower, other)] == [term] * 3
 
     run(tmp_path, scenario, heartbeat_ms=20)
+
+
+def test_a_leader_that_reconnects_soon_after_refusing_is_not_forgotten(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        leader_id, network = leader.member.identity.member_id, follower.member.network
+        leader.member.network._peers.set_members({})
+        await until(lambda: leader_id not in network.senders)
+        with patch.object(network, "_loop") as loop:
+            network._peer_refused(leader_id)
+        leader.member.network._update_members()
+        await until(lambda: leader_id in network.senders)
+        _, timer, *arguments = loop.call_later.call_args.args
+        timer(*arguments)
+        assert follower.member.replica.leader == leader_id
+
+    run(tmp_path, scenario)
 
 
 # --- Renewals

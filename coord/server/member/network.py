@@ -39,6 +39,10 @@ LOG_RETENTION_SECONDS: Final = 300.0
 _HEARTBEATS_BEFORE_STOP: Final = 10
 """Heartbeat intervals for which a removed member keeps running, so that its peers can learn of the removal."""
 
+_FAILOVER_HEARTBEATS: Final = 2
+"""Heartbeat intervals that a leader has to reconnect after refusing a connection. A tunnel that restarts in front of it
+looks exactly like a dead process."""
+
 _FAILOVER_ROUNDS: Final = 3
 """Number of early campaigns per follower. The first may reach peers before they notice that the leader has died."""
 
@@ -331,12 +335,19 @@ class Network:
             _log.warning("leadership was not transferred in time", member=f"{to:x}")
 
     def _peer_refused(self, member: int) -> None:
-        """Elect a new leader early if the old leader's process has died: it is disconnected and not listening.
+        if self._is_absent_leader(member):
+            self._loop.call_later(_FAILOVER_HEARTBEATS * self._heartbeat_seconds, self._fail_over, member)
 
-        A partition or a pause does not cause refused connections. If only the link to this member is at fault, the
-        other members still follow the leader and ignore the pre-vote.
+    def _is_absent_leader(self, member: int) -> bool:
+        return member == self._replica.leader and member not in self.senders
+
+    def _fail_over(self, member: int) -> None:
+        """Elect a new leader early if the old leader's process has died: it refused a connection and has not returned.
+
+        A pause, or a partition that drops packets, does not cause refused connections. If only the link to this member
+        is at fault, the other members still follow the leader and ignore the pre-vote.
         """
-        if member != self._replica.leader or member in self.senders:
+        if not self._is_absent_leader(member):
             return
         self._raft.forget_leader()
         self._replica.step(())

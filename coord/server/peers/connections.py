@@ -34,6 +34,8 @@ _CONNECT_SECONDS: Final = 3.0
 
 _MIN_RETRY_SECONDS: Final = 0.01
 _MAX_RETRY_SECONDS: Final = 0.5
+_RETRY_FACTOR: Final = 1.125
+"""A retry comes at most about an eighth of the outage late. With 2, an outage of 0.7 s caused elections."""
 
 _LENGTH: Final = struct.Struct(">I")
 _NO_RESPONSE: Final = "closed without a response; the member may refuse our certificate, or run an older coord"
@@ -87,7 +89,7 @@ class OutgoingConnection:
         await asyncio.wait((self._task,))
 
     async def _run(self) -> None:
-        clock, delay, attempts = asyncio.get_running_loop().time, 0.0, 0
+        clock, delay, attempts = asyncio.get_running_loop().time, _MIN_RETRY_SECONDS, 0
         while True:
             try:
                 await self._connect_and_serve()
@@ -95,7 +97,7 @@ class OutgoingConnection:
                 # Retry quickly after losing a connection: a refused connection then shows that the member's process has
                 # died.
                 worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
-                delay = _MIN_RETRY_SECONDS if worked else min(_MAX_RETRY_SECONDS, 2 * delay or _MIN_RETRY_SECONDS)
+                delay = _MIN_RETRY_SECONDS if worked else min(_MAX_RETRY_SECONDS, _RETRY_FACTOR * delay)
                 self.connected_at = None
                 self._broken(error)
             attempts += 1

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from itertools import accumulate
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -64,6 +66,26 @@ def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatc
             await peers.stop()
 
     asyncio.run(check())
+
+
+def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader that reconnects late is deposed, although the outage was shorter than the election timeout."""
+    delays: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        delays.append(seconds)
+        if sum(delays) > 10:
+            raise asyncio.CancelledError
+
+    async def check() -> None:
+        urls, certificates = ["http://127.0.0.1:1"], Certificates(Security())
+        await asyncio.wait((connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)._task,))
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(connections.OutgoingConnection, "_connect", AsyncMock(side_effect=ConnectionRefusedError))
+    asyncio.run(check())
+    assert all(delay < 0.13 for delay, retry in zip(delays, accumulate(delays), strict=True) if retry - delay < 0.9)
+    assert delays[-1] == 0.5
 
 
 def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.MonkeyPatch) -> None:
