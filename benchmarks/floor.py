@@ -1,4 +1,4 @@
-"""A server that does only the unavoidable work, which shows the most that optimizing coord's server could gain.
+"""A server with nothing behind coord's transport, which shows the most that optimizing the rest could gain.
 
 It uses coord's gRPC transport, worker thread and group commit. It syncs each write on a majority of the members, and
 waits for a round trip to another member before a read or a renewal. It has no Raft, state machine, storage engine or
