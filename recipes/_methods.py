@@ -509,8 +509,8 @@ class AsyncRecipes:
     def queue(
         self: RecipeClient,
         name: str,
-        maxsize: int = 0,
         *,
+        maxsize: int = 0,
         visibility_timeout: Duration | None = None,
         max_attempts: int | None = None,
         dedup_window: Duration = 300,
@@ -518,7 +518,7 @@ class AsyncRecipes:
         ttl: Duration = 10,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> AsyncQueue:
-        """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
+        """A durable job queue: ``async with queue.take() as job: process(job.item)``.
 
         See `coord.aio.queue`.
         """
@@ -527,7 +527,7 @@ class AsyncRecipes:
         return AsyncQueue(
             self,
             name,
-            maxsize,
+            maxsize=maxsize,
             visibility_timeout=visibility_timeout,
             max_attempts=max_attempts,
             dedup_window=dedup_window,

@@ -1018,8 +1018,8 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
 
 def queue(
     name: str,
-    maxsize: int = 0,
     *,
+    maxsize: int = 0,
     visibility_timeout: Duration | None = None,
     max_attempts: int | None = None,
     dedup_window: Duration = 300,
@@ -1027,11 +1027,10 @@ def queue(
     ttl: Duration = 10,
     on_lost: Callable[[Job], object] | None = None,
 ) -> Queue:
-    """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
+    """A durable job queue: ``with queue.take() as job: process(job.item)``.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
-    consumer acknowledges it, either by calling `task_done` after `get` or by leaving ``with queue.take() as
-    job:``. Threads and tasks can share one queue object.
+    consumer acknowledges it, which leaving the block does. Threads and tasks can share one queue object.
 
     Args:
         name: The name of the queue.
@@ -1061,7 +1060,7 @@ def queue(
     return Queue(
         default_or_later(),
         name,
-        maxsize,
+        maxsize=maxsize,
         visibility_timeout=visibility_timeout,
         max_attempts=max_attempts,
         dedup_window=dedup_window,

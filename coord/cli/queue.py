@@ -27,7 +27,7 @@ def list_queues(context: typer.Context) -> None:
     options = options_of(context)
     with options.connect() as client:
         queues = map(client.queue, client.inventory(locks=False).queues)
-        rows = [{"name": queue.name, "paused": queue.paused, **asdict(queue.depth())} for queue in queues]
+        rows = [{"name": queue.name, "paused": queue.is_paused(), **asdict(queue.depth())} for queue in queues]
     output.records(options.json, "queues", rows, ("name", "paused", "ready", "delayed", "taken", "dead"))
 
 

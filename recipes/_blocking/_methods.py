@@ -504,8 +504,8 @@ class Recipes:
     def queue(
         self: RecipeClient,
         name: str,
-        maxsize: int = 0,
         *,
+        maxsize: int = 0,
         visibility_timeout: Duration | None = None,
         max_attempts: int | None = None,
         dedup_window: Duration = 300,
@@ -513,7 +513,7 @@ class Recipes:
         ttl: Duration = 10,
         on_lost: Callable[[Job], object] | None = None,
     ) -> Queue:
-        """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
+        """A durable job queue: ``with queue.take() as job: process(job.item)``.
 
         See `coord.queue`.
         """
@@ -522,7 +522,7 @@ class Recipes:
         return Queue(
             self,
             name,
-            maxsize,
+            maxsize=maxsize,
             visibility_timeout=visibility_timeout,
             max_attempts=max_attempts,
             dedup_window=dedup_window,

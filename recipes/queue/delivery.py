@@ -1,48 +1,43 @@
-"""Delivers jobs to their consumer. Threads and asyncio tasks differ here, so both versions are handwritten.
-
-`take` returns the job itself. `get` returns only the item, so the job is kept for the calling thread or task until it
-calls `task_done`. If that thread or task exits first, the job is dropped, which requeues it.
-"""
+"""The `take` method of a queue. In asyncio its result is also a context manager, so both versions are handwritten."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coord._core.durations import Duration
 
 J = TypeVar("J")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
 
-
-class Received(list[J]):
-    """The unsettled jobs that one thread or task has received from `get`, oldest first.
-
-    `task_done` does not specify a job. While several jobs are outstanding, its calls are therefore only counted, so
-    that a crash in the middle of a batch loses none of the jobs.
-
-    Attributes:
-        done: The number of calls to `task_done`.
-    """
-
-    done = 0
-
-    def drain(self) -> list[J]:
-        """Remove and return all jobs."""
-        jobs, self[:], self.done = list(self), [], 0
-        return jobs
+_REPLACEMENTS: Final = {
+    "get": "use `{with_} queue.take() as job:` and read `job.item`",
+    "get_nowait": "use `{with_} queue.take(timeout=0) as job:` and read `job.item`",
+    "put_nowait": "use `{await_}queue.put(item, timeout=0)`",
+    "task_done": "leaving `{with_} queue.take() as job:` acknowledges the job",
+}
 
 
-class Delivery(Generic[J]):
+class _Replacements:
+    """Explains what to use in place of the methods of `queue.Queue` and `asyncio.Queue`."""
+
+    _syntax: dict[str, str]
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every misspelled attribute
+
+        def __getattr__(self, name: str) -> Any:
+            text = f"{type(self).__name__!r} object has no attribute {name!r}"
+            if name in _REPLACEMENTS:
+                text += "; " + _REPLACEMENTS[name].format(**self._syntax)
+            raise AttributeError(text)
+
+
+class Delivery(_Replacements, Generic[J]):
     """Base class of the blocking queue."""
 
+    _syntax = {"with_": "with", "await_": ""}  # never modified
     _take: Callable[[Duration | None], J]
-
-    def __init__(self) -> None:
-        self._local = threading.local()
 
     def take(self, *, timeout: Duration | None = None) -> J:
         """Take the next job, waiting if necessary: ``with queue.take() as job: ...``.
@@ -56,19 +51,12 @@ class Delivery(Generic[J]):
         """
         return self._take(timeout)
 
-    def _unfinished(self) -> Received[J]:
-        """Return the jobs that the current thread has received from `get`, oldest first."""
-        jobs: Received[J] = vars(self._local).setdefault("jobs", Received())
-        return jobs
 
-
-class AsyncDelivery(Generic[A]):
+class AsyncDelivery(_Replacements, Generic[A]):
     """Base class of the asyncio queue."""
 
+    _syntax = {"with_": "async with", "await_": "await "}  # never modified
     _take: Callable[[Duration | None], Coroutine[Any, Any, A]]
-
-    def __init__(self) -> None:
-        self._by_task: dict[object, Received[A]] = {}
 
     def take(self, *, timeout: Duration | None = None) -> PendingJob[A]:
         """Take the next job, waiting if necessary: ``async with queue.take() as job: ...`` or ``await queue.take()``.
@@ -80,31 +68,36 @@ class AsyncDelivery(Generic[A]):
             QueueEmpty: If no job became available in time.
             CallTimeout: If the server is unreachable.
         """
-        return PendingJob(lambda: self._take(timeout))
-
-    def _unfinished(self) -> Received[A]:
-        """Return the jobs that the current task has received from `get`, oldest first."""
-        task = asyncio.current_task()
-        if task is not None and task not in self._by_task:
-            task.add_done_callback(lambda done: self._by_task.pop(done).clear())
-        return self._by_task.setdefault(task, Received())
+        return PendingJob(self._take(timeout))
 
 
-class PendingJob(Generic[A]):
-    """The result of `take` in asyncio. Await it, or use it in ``async with``."""
+class PendingJob(Coroutine[Any, Any, A]):
+    """The result of `take` in asyncio: a coroutine that can also be used in ``async with``."""
 
-    def __init__(self, take: Callable[[], Coroutine[Any, Any, A]]) -> None:
+    _job: A
+
+    def __init__(self, take: Coroutine[Any, Any, A]) -> None:
         self._take = take
-        self._entered: list[A] = []
 
     def __await__(self) -> Generator[Any, None, A]:
-        return self._take().__await__()
+        return self._take.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Resume the coroutine."""
+        return self._take.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an exception in the coroutine."""
+        return self._take.throw(*error)
+
+    def close(self) -> None:
+        """Close the coroutine."""
+        self._take.close()
 
     async def __aenter__(self) -> A:
-        job = await self
-        await job.__aenter__()
-        self._entered.append(job)
-        return job
+        self._job = await self
+        await self._job.__aenter__()
+        return self._job
 
     async def __aexit__(self, *exc_info: Any) -> None:
-        await self._entered.pop().__aexit__(*exc_info)
+        await self._job.__aexit__(*exc_info)

@@ -29,7 +29,7 @@ class JobBase(GuardBase):
 
     _kind: ClassVar[str] = "Job"
     _loss_type: ClassVar[type[LeaseLost]] = JobLost
-    _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`, or call task_done() after get()"
+    _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
     def __init__(
         self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None

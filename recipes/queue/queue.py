@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import CoordError, QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
-from coord.recipes._base.eager import AsyncOrderedCalls, async_start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._base.waiting import AcquireOptions, wait_limit, wait_on
 from coord.recipes.queue.admin import ActiveJob, DeadJob, list_active, list_dead, purge_jobs, remove_dead
 from coord.recipes.queue.consumer import Consumer
-from coord.recipes.queue.delivery import AsyncDelivery, Received
+from coord.recipes.queue.delivery import AsyncDelivery
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
 from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
 from coord.recipes.queue.head import QueueHead
@@ -35,11 +33,10 @@ from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, en
 
 
 class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
-    """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
+    """A durable job queue: ``async with queue.take() as job: process(job.item)``.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
-    consumer acknowledges it, either by calling `task_done` after `get` or by leaving ``async with queue.take() as
-    job:``. Threads and tasks can share one queue object.
+    consumer acknowledges it, which leaving the block does. Threads and tasks can share one queue object.
 
     Args:
         name: The name of the queue.
@@ -71,8 +68,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         self,
         client: RecipeClient,
         name: str,
-        maxsize: int = 0,
         *,
+        maxsize: int = 0,
         visibility_timeout: Duration | None = None,
         max_attempts: int | None = None,
         dedup_window: Duration = 300,
@@ -80,8 +77,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         ttl: Duration = 10,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> None:
-        Named.__init__(self, client, name)
-        AsyncDelivery.__init__(self)
+        super().__init__(client, name)
         self._ttl = ttl_seconds(ttl)
         maxsize = max(0, check_int(maxsize, "maxsize"))
         self.maxsize: Final = maxsize
@@ -102,30 +98,28 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         self._requeuer = requeuer = Requeuer(head, max_attempts, time.time)
         self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
         self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
-        self._background_puts = AsyncOrderedCalls()
 
     async def put(
         self,
         item: object,
-        block: bool = True,
-        timeout: Timeout = DEFAULT,
         *,
         priority: int = DEFAULT_PRIORITY,
         delay: Duration | datetime = 0,
         dedup_key: str | None = None,
         task: str | None = None,
+        timeout: Timeout = DEFAULT,
     ) -> str:
         """Enqueue an item and return its job ID.
 
         Args:
             item: A str, bytes, or any JSON-serializable value.
-            block: Whether to wait for free space in a full queue.
-            timeout: How long to wait. The default is no limit for a bounded queue, and the client's timeout otherwise.
             priority: From 0 (delivered first) to 255 (delivered last).
             delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
                 a new one.
             task: A name for the job that a `QueueGate` can wait for.
+            timeout: How long to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
+                the client's timeout otherwise.
 
         Raises:
             QueueFull: If no space became available in time.
@@ -134,57 +128,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
             UsageError: If an argument is invalid.
         """
         job = self._new_job(item, priority, delay, dedup_key, task)
-        await self._background_puts.flush()
-        return await self._put(job, timeout if block else 0)
-
-    def put_nowait(self, item: object) -> Awaitable[str]:
-        """Enqueue an item if there is free space; see `put`.
-
-        In asyncio the request is sent in the background, in call order. Awaiting the result is optional, but it is the
-        only way to catch `QueueFull` and other errors.
-        """
-        job = self._new_job(item, DEFAULT_PRIORITY, 0, None, None)
-        return self._background_puts.start(self._client._backend, partial(self._put, job, 0))
-
-    def get(self, block: bool = True, timeout: Duration | None = None) -> Coroutine[Any, Any, Any]:
-        """Take the next job and return its item. Call `task_done` from the same thread or task to acknowledge it.
-
-        The job is redelivered if that thread or task exits first, or if the process dies.
-
-        Args:
-            block: Whether to wait for a job.
-            timeout: How long to wait. None waits forever.
-
-        Raises:
-            QueueEmpty: If no job became available in time.
-            CallTimeout: If the server is unreachable.
-        """
-        # The caller is determined here, because `asyncio.wait_for` may run the coroutine in another task.
-        return self._get(self._unfinished(), timeout if block else 0)
-
-    def get_nowait(self) -> Coroutine[Any, Any, Any]:
-        """Equivalent to ``get(block=False)``."""
-        return self.get(block=False)
-
-    def task_done(self) -> Awaitable[None]:
-        """Acknowledge the job that the current thread or task has received from `get`.
-
-        Several outstanding jobs are acknowledged together, once this method has been called for each of them. If `get`
-        is called again before then, it is unclear which jobs have finished, so `get` requeues all of them and raises
-        `UsageError`.
-
-        In asyncio the request is sent in the background, and awaiting the result is optional.
-
-        Raises:
-            UsageError: If the caller has no unacknowledged job.
-            JobLost: If the job was lost. Another consumer may process it again.
-            CallTimeout, OutcomeUnknown: If the server is unreachable. The job may be redelivered.
-        """
-        if not (jobs := self._unfinished()):
-            raise UsageError("task_done() called too many times, or from a different thread or task than get()")
-        jobs.done += 1
-        finished = jobs.drain() if jobs.done == len(jobs) else []
-        return async_start_call(self._client._backend, partial(self._settle, finished, succeeded=True))
+        return await self._put(job, timeout)
 
     async def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -193,7 +137,6 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
             WaitTimeout: If unfinished jobs remain after `timeout`.
             CallTimeout: If the server is unreachable.
         """
-        await self._background_puts.flush()
         await run_async(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
@@ -226,7 +169,6 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        await self._background_puts.flush()
         return (await run_async(read_depth(self._keys, self._retrier(timeout))))[0]
 
     async def pause(self, *, auto_resume: bool = False, timeout: Timeout = DEFAULT) -> None:
@@ -249,10 +191,13 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         """
         await run_async(self._retrier(timeout).overwrite(self._keys.gate, OPEN))
 
-    @property
-    async def paused(self) -> bool:
-        """Whether delivery is stopped by `pause` or by a closed gate. This sends a request; await it in asyncio."""
-        page = await run_async(self._head.read(self._retrier(DEFAULT)))
+    async def is_paused(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Return whether delivery is stopped by `pause` or by a closed gate.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        page = await run_async(self._head.read(self._retrier(timeout)))
         return not (page.gate_open or page.gate_can_open)
 
     async def in_progress(self, *, timeout: Timeout = DEFAULT) -> list[ActiveJob]:
@@ -271,7 +216,6 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         Raises:
             CallTimeout: If the timeout expires. Some jobs may have been deleted.
         """
-        await self._background_puts.flush()
         prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
         return await run_async(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
 
@@ -321,40 +265,12 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
         return await run_async(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
     async def _take(self, timeout: Duration | None) -> AsyncJob:
-        await self._background_puts.flush()
         make_job = partial(AsyncJob, visibility_timeout=self._visibility, on_lost=self._on_lost)
         limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
         take = self._consumer().take(AcquireOptions(self._ttl, *limit), make_job)
         job = await run_async(limit.run(self._client._backend, take, self._error(QueueEmpty, "has no job available")))
         job.extend()
         return job
-
-    async def _get(self, unfinished: Received[AsyncJob], timeout: Duration | None) -> Any:
-        if unfinished.done:
-            with suppress(CoordError):  # the jobs are redelivered even if the requests fail
-                await self._settle(unfinished.drain(), succeeded=False)
-            raise UsageError(
-                "task_done() was called for only some of the outstanding jobs, so all of them were requeued; "
-                "call it once for every get(), or use take() to prefetch or reject jobs"
-            )
-        job = await self._take(timeout)
-        item = job.item
-        unfinished.append(job)
-        return item
-
-    @staticmethod
-    async def _settle(jobs: list[AsyncJob], *, succeeded: bool) -> None:
-        """Acknowledge or requeue the jobs, then raise the first error."""
-        errors = []
-        for job in jobs:
-            try:
-                async with job:  # unlike ack(), this releases the job even if the request fails
-                    if not succeeded:
-                        await job.nack(reason="task_done() was not called")
-            except CoordError as error:
-                errors.append(error)
-        if errors:
-            raise errors[0]
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)

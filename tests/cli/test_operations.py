@@ -63,7 +63,7 @@ def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
     client.queue("--key x").pause()
     (advice,) = (each.advice for each in client.doctor(timeout=PATIENCE) if each.kind == "queue")
     assert cli(*shlex.split(advice.split("`")[1])[1:])[0] == 0
-    assert not client.queue("--key x").paused
+    assert not client.queue("--key x").is_paused()
 
 
 def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):

@@ -20,11 +20,11 @@ def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, othe
     producer.put("urgent", priority=0)
     consumer.take().nack()
     for expected in ("urgent", *range(40), "later"):
-        assert consumer.get(timeout=PATIENCE) == expected
-        consumer.task_done()
+        with consumer.take(timeout=PATIENCE) as job:
+            assert job.item == expected
     producer.join(PATIENCE)
     with pytest.raises(coord.QueueEmpty):
-        answered(lambda: consumer.get(timeout=0.05))
+        answered(lambda: consumer.take(timeout=0.05))
 
 
 def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coord.Client) -> None:

@@ -1,4 +1,4 @@
-"""The idioms of `threading`, `asyncio` and `queue`, run on the standard library and on coord.
+"""The idioms of `threading` and `asyncio`, run on the standard library and on coord.
 
 Only the constructor differs between the two.
 """
@@ -6,7 +6,6 @@ Only the constructor differs between the two.
 from __future__ import annotations
 
 import asyncio
-import queue
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -108,7 +107,6 @@ def test_asyncio_lock_and_semaphore(library: str, constructor: str) -> None:
 
 def data_constructors(client: Any) -> SimpleNamespace:
     return SimpleNamespace(
-        Queue=partial(client.queue, "queue"),
         Barrier=partial(client.barrier, "barrier"),
         Event=partial(client.event, "event"),
     )
@@ -116,46 +114,9 @@ def data_constructors(client: Any) -> SimpleNamespace:
 
 @pytest.fixture(params=["threading", "coord"])
 def make(request: pytest.FixtureRequest) -> Iterator[Any]:
-    standard = SimpleNamespace(Queue=queue.Queue, Barrier=threading.Barrier, Event=threading.Event)
+    standard = SimpleNamespace(Barrier=threading.Barrier, Event=threading.Event)
     with coord.connect("memory://") as client:
         yield standard if request.param == "threading" else data_constructors(client)
-
-
-def test_queue_worker(make: Any) -> None:
-    q = make.Queue()
-    finished = []
-
-    def worker() -> None:
-        while True:
-            item = q.get()
-            if item is None:
-                q.task_done()
-                break
-            finished.append(item)
-            q.task_done()
-
-    thread = threading.Thread(target=worker, daemon=True)
-    thread.start()
-    for item in range(30):
-        q.put(item)
-    q.join()
-    assert finished == list(range(30))
-    q.put(None)
-    thread.join()
-
-
-def test_queue_without_blocking(make: Any) -> None:
-    q = make.Queue(maxsize=1)
-    q.put_nowait("a")
-    assert (q.qsize(), q.empty(), q.full()) == (1, False, True)
-    with pytest.raises(queue.Full):
-        q.put("b", True, 0.01)
-    assert q.get_nowait() == "a"
-    q.task_done()
-    with pytest.raises(queue.Empty):
-        q.get(True, 0.01)
-    with pytest.raises(ValueError, match="called too many times"):
-        q.task_done()
 
 
 def test_barrier_and_event(make: Any) -> None:
@@ -186,33 +147,6 @@ def test_barrier_and_event(make: Any) -> None:
 
 
 @pytest.mark.parametrize("library", ["asyncio", "coord"])
-def test_asyncio_queue_workers(library: str) -> None:
-    slept = []
-
-    async def worker(queue: Any) -> None:
-        while True:
-            sleep_for = await queue.get()
-            await asyncio.sleep(sleep_for)
-            queue.task_done()
-            slept.append(sleep_for)
-
-    async def main() -> None:
-        async with coord.aio.connect("memory://") as client:
-            make: Any = asyncio if library == "asyncio" else data_constructors(client)
-            queue = make.Queue()
-            for n in range(20):
-                queue.put_nowait(n / 10_000)
-            tasks = [asyncio.create_task(worker(queue)) for _ in range(3)]
-            await queue.join()
-            assert sorted(slept) == [n / 10_000 for n in range(20)]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("library", ["asyncio", "coord"])
 def test_asyncio_barrier_and_event(library: str) -> None:
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
@@ -238,14 +172,10 @@ def test_asyncio_barrier_and_event(library: str) -> None:
 
 
 @pytest.mark.parametrize("late", [-0.001, -1])
-def test_negative_timeouts_of_events_barriers_and_queues(make: Any, late: float) -> None:
+def test_negative_timeouts_of_events_and_barriers(make: Any, late: float) -> None:
     assert make.Event().wait(late) is False
     with pytest.raises(threading.BrokenBarrierError):
         make.Barrier(2, timeout=late).wait()
-    jobs = make.Queue(1)
-    for call in (jobs.get, partial(jobs.put, "a")):
-        with pytest.raises(ValueError, match="timeout"):
-            call(timeout=late)
 
 
 def test_negative_timeouts_of_locks(locks: Any) -> None:

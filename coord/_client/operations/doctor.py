@@ -115,7 +115,7 @@ class AsyncDoctor:
         for name in inventory.queues:
             with suppress(UsageError):  # another program wrote a key with an invalid queue name
                 queue = AsyncQueue(client, name)
-                self._findings += check_queue(name, await queue.depth(), await queue.paused)
+                self._findings += check_queue(name, await queue.depth(), await queue.is_paused())
         for name in inventory.jobs:
             with suppress(UsageError):
                 self._findings += check_job(await AsyncPeriodicJob(client, name).status(2))

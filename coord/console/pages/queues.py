@@ -43,7 +43,7 @@ async def _read_each(names: Sequence[str], read: Callable[[str], Awaitable[T]]) 
 async def _state(page: PageRequest, name: str) -> tuple[QueueDepth, bool, list[int]]:
     found = page.client.queue(name)
     depth = await found.depth()
-    return depth, await found.paused, [*page.account.depths.get(name, ()), depth.total]
+    return depth, await found.is_paused(), [*page.account.depths.get(name, ()), depth.total]
 
 
 async def queue(page: PageRequest) -> dict[str, Any]:

@@ -129,7 +129,8 @@ def test_a_dead_job_is_retried(url, client, visit):
     page.get_by_role("row").filter(has_text="mailbox full").get_by_role("button", name="Retry").click()
     press(page, "Retry")
     expect(page.get_by_text("No job has run out of attempts")).to_be_visible()
-    assert client.queue("letters").get(timeout=10) == "dear ana"
+    with client.queue("letters").take(timeout=10) as job:
+        assert job.item == "dear ana"
 
 
 def test_two_editors_of_one_configuration_conflict(url, client, visit):

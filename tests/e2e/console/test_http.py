@@ -154,7 +154,7 @@ def test_the_actions_of_queues_jobs_and_services(store):
         for verb in ("pause", "resume"):
             confirm(f"{verb}-queue?name=mail")
             confirm(f"{verb}-job?name=backup")
-            assert mail.paused == job.status().paused == (verb == "pause")
+            assert mail.is_paused() == job.status().paused == (verb == "pause")
         confirm("run-job?name=backup")
         assert job.status().run_requested
         confirm("purge?name=mail&dead=1")
@@ -340,7 +340,7 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
         add_dead_job(team, "--key", "item", "reason")
         run_command_of("retry?name=--key")
         run_command_of("pause-queue?name=--key")
-        assert (team.queue("--key").depth().queued, team.queue("--key").paused) == (1, True)
+        assert (team.queue("--key").depth().queued, team.queue("--key").is_paused()) == (1, True)
         run_command_of("drain?name=-h&instance=-i")
         assert [drain.instance for drain in team.drains("-h").list()] == ["-i"]
         run_command_of("save-field?name=/app/&field=--user&value=-1")

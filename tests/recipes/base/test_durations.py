@@ -31,7 +31,7 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
     "readers": lambda client: RWLock(client, "a").contenders,
     "resize": lambda client: partial(Semaphore(client, "a", 2).resize, 3),
     "proclaim": lambda client: partial(Election(client, "a").campaign().proclaim, "x"),
-    "take": lambda client: worked(client).get_nowait,
+    "take": lambda client: partial(worked(client).take, timeout=0),
     "ack": lambda client: worked(client).take().ack,
 }
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import queue
+import asyncio
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from coord import Queue, QueueGate
+from coord import Queue, QueueGate, aio
 from coord.errors import CallTimeout, QueueEmpty, QueueFull, Unavailable, UsageError, WaitTimeout
 from coord.ops import Put, Txn
 from coord.recipes.queue.head import QueueHead
@@ -29,10 +29,10 @@ def drain(mail: Queue, limit: int = 1000) -> list[Any]:
     items: list[Any] = []
     while len(items) < limit:
         try:
-            items.append(mail.get_nowait())
-        except queue.Empty:
+            with mail.take(timeout=0) as job:
+                items.append(job.item)
+        except QueueEmpty:
             break
-        mail.task_done()
     return items
 
 
@@ -75,10 +75,10 @@ def test_due_jobs_are_moved_one_batch_per_take(place: Place) -> None:
 @pytest.mark.parametrize("timeout", [0, 3])
 def test_a_timeout_is_distinct_from_an_unreachable_server(place: Place, timeout: float) -> None:
     client = place.client()
-    empty, full = Queue(client, "empty"), Queue(client, "full", 1)
+    empty, full = Queue(client, "empty"), Queue(client, "full", maxsize=1)
     full.put("x")
     waits = {
-        QueueEmpty: lambda: empty.get(timeout=timeout),
+        QueueEmpty: lambda: empty.take(timeout=timeout),
         QueueFull: lambda: full.put("x", timeout=timeout),
         WaitTimeout: lambda: full.join(timeout),
     }
@@ -95,7 +95,7 @@ def test_a_dedup_key_prevents_duplicates_within_the_window(place: Place) -> None
     mail = mail_queue(place, dedup_window=60, maxsize=2)
     first = mail.put(0, dedup_key="order 7")
     mail.put(1, dedup_key="order 8")
-    assert mail.put(2, dedup_key="order 7", block=False) == first, "a duplicate needs no space"
+    assert mail.put(2, dedup_key="order 7", timeout=0) == first, "a duplicate needs no space"
     assert drain(mail) == [0, 1]
     place.clock.advance(59.9)
     assert mail.put(3, dedup_key="order 7") == first
@@ -108,20 +108,49 @@ def test_a_dedup_key_prevents_duplicates_within_the_window(place: Place) -> None
 
 def test_maxsize_counts_only_queued_jobs(place: Place) -> None:
     client, consumer = place.client(), mail_queue(place, max_attempts=1)
-    mail = Queue(client, "mail", 1)
+    mail = Queue(client, "mail", maxsize=1)
     mail.put(0)
     assert mail.full()
-    with pytest.raises(queue.Full):
-        mail.put_nowait(1)
+    with pytest.raises(QueueFull):
+        mail.put(1, timeout=0)
     with pytest.raises(Stuck):
         mail.put(1)
-    client.while_waiting.append(consumer.get)
+    taken = []
+    client.while_waiting.append(lambda: taken.append(consumer.take()))
     mail.put(1)
     consumer.take().nack()
-    mail.put_nowait(2)
+    mail.put(2, timeout=0)
     depth = mail.depth()
     assert (depth.ready, depth.taken, depth.dead) == (1, 1, 1)
-    consumer.task_done()
+    taken[0].ack()
+
+
+def test_join_waits_for_jobs_in_progress(place: Place) -> None:
+    mail, worker = mail_queue(place, 0, 1), mail_queue(place)
+    first, second = worker.take(), worker.take()
+    place.clients[0].while_waiting.append(first.ack)
+    with pytest.raises(Stuck):
+        mail.join()
+    place.clients[0].while_waiting.append(second.ack)
+    mail.join()
+
+
+def test_the_methods_of_standard_queues_name_their_replacement(place: Place) -> None:
+    for name in ("get", "get_nowait", "task_done"):
+        with pytest.raises(AttributeError, match=r"`with queue.take\("):
+            getattr(mail_queue(place), name)
+    with pytest.raises(AttributeError, match=r"`await queue.put\(item, timeout=0\)`"):
+        aio.Queue(place.client(), "mail").put_nowait("x")  # type: ignore[attr-defined]  # the mistake under test
+
+
+def test_take_is_a_coroutine_in_asyncio(place: Place) -> None:
+    async def main() -> None:
+        mail = aio.Queue(place.client(), "mail")
+        async with await asyncio.create_task(mail.take()) as first, mail.take() as second:
+            assert (first.item, second.item) == (0, 1)
+
+    mail_queue(place, 0, 1)
+    asyncio.run(main())
 
 
 def test_a_non_blocking_put_waits_for_its_turn(place: Place) -> None:
@@ -129,7 +158,7 @@ def test_a_non_blocking_put_waits_for_its_turn(place: Place) -> None:
     lease = place.server.grant(0x77, 60).id
     place.server.txn(Txn(then=(Put(ROOT + b"room/77-1", lease=lease),)))
     client.while_waiting.append(lambda: place.server.revoke(lease))
-    Queue(client, "mail", 1).put_nowait(0)
+    Queue(client, "mail", maxsize=1).put(0, timeout=0)
     assert not client.while_waiting
 
 
@@ -138,7 +167,7 @@ def test_a_gate_opens_and_stays_open(place: Place, gate: QueueGate) -> None:
     client, producer = place.client(), mail_queue(place, 0)
     mail = Queue(client, "mail", gate=gate)
     producer.put(1, task="other")
-    assert (mail.paused, drain(mail)) == (True, [])
+    assert (mail.is_paused(), drain(mail)) == (True, [])
     client.while_waiting.append(lambda: producer.put(2, task="start"))
     if gate == QueueGate():
         client.while_waiting.append(producer.resume)
@@ -146,7 +175,7 @@ def test_a_gate_opens_and_stays_open(place: Place, gate: QueueGate) -> None:
     assert drain(mail) == [1, 2]
     assert place.server.keys(ROOT + b"tasks/") == []
     producer.put(3)
-    assert (mail.paused, drain(mail)) == (False, [3])
+    assert (mail.is_paused(), drain(mail)) == (False, [3])
 
 
 def test_a_gate_counts_all_due_jobs(place: Place) -> None:
@@ -164,9 +193,9 @@ def test_pause_stops_every_consumer_until_resume(place: Place, gate: QueueGate |
     with mail.take():
         console.pause()
     mail.put(3)
-    assert (mail.paused, console.paused, drain(mail)) == (True, True, [])
+    assert (mail.is_paused(), console.is_paused(), drain(mail)) == (True, True, [])
     console.resume()
-    assert (mail.paused, drain(mail)) == (False, [1, 2, 3])
+    assert (mail.is_paused(), drain(mail)) == (False, [1, 2, 3])
 
 
 def test_auto_resume_closes_the_gate_until_its_condition_holds_again(place: Place) -> None:

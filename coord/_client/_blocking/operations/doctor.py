@@ -113,7 +113,7 @@ class Doctor:
         for name in inventory.queues:
             with suppress(UsageError):  # another program wrote a key with an invalid queue name
                 queue = Queue(client, name)
-                self._findings += check_queue(name, queue.depth(), queue.paused)
+                self._findings += check_queue(name, queue.depth(), queue.is_paused())
         for name in inventory.jobs:
             with suppress(UsageError):
                 self._findings += check_job(PeriodicJob(client, name).status(2))
