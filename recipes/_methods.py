@@ -602,7 +602,7 @@ class AsyncRecipes:
         return AsyncDoubleBarrier(self, name, parties, ttl=ttl, timeout=timeout)
 
     def event(self: RecipeClient, name: str | bytes) -> AsyncEvent:
-        """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+        """A flag that processes can wait for, with the interface of `threading.Event`.
 
         See `coord.aio.event`.
         """

@@ -618,8 +618,8 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     async def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncLeadership:
         """Wait to become the leader and return the guard.
 
-        Leadership lasts until the leader resigns or loses it, or until both the guard and this object are
-        garbage-collected.
+        Leadership lasts until the leader resigns or loses it, the client is closed, or the process exits, even if the
+        result is discarded.
 
         Args:
             value: The candidate's value, which any client can read. Defaults to a description of this process.
@@ -630,12 +630,14 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
             RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
-        return await run_async(self._lead(self._client._backend, self._stored_value(value), timeout))
+        leader = await run_async(self._lead(self._client._backend, self._stored_value(value), timeout))
+        leader._retain((leader, self._client))
+        return leader
 
     @asynccontextmanager
     async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
-        async with await self.campaign(value, timeout=timeout) as leader:
+        async with await run_async(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:
             yield leader
 
     @property

@@ -1222,12 +1222,9 @@ def double_barrier(
 
 
 def event(name: str | bytes) -> Event:
-    """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+    """A flag that processes can wait for, with the interface of `threading.Event`.
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
-
-    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
-    it is the only way to catch errors.
 
     Args:
         name: The name of the event.

@@ -47,7 +47,6 @@ from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
 from coord._wire.watch import WatchSpec
 from coord.ops import Get, Order, Target
-from coord.recipes._base.eager import async_finish_calls
 from coord.recipes._methods import AsyncRecipes
 
 SESSION_TTL: Final = 10.0
@@ -190,14 +189,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
         most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
-        for a running `every` or `leader_only` function. In asyncio, calls that were not awaited, such as `put_nowait`,
-        are completed first.
+        for a running `every` or `leader_only` function.
         """
         try:
-            try:
-                await async_finish_calls(self._unchecked_backend)
-            finally:
-                await self._tasks.close()
+            await self._tasks.close()
         finally:
             try:
                 await self._unchecked_backend.close()

@@ -11,10 +11,11 @@ call.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import queue
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -217,10 +218,12 @@ def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
 
 async def async_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a potentially blocking function in another thread, and wait for it even if the caller is cancelled."""
-    return await shielded(asyncio.to_thread(work, *args, **kwargs))
+    # Not `asyncio.to_thread`: it would need a task, which `asyncio.run` cancels at its end while the thread still runs.
+    run = partial(contextvars.copy_context().run, work, *args, **kwargs)
+    return await shielded(asyncio.get_running_loop().run_in_executor(None, run))
 
 
-async def shielded(cleanup: Coroutine[Any, Any, T]) -> T:
+async def shielded(cleanup: Awaitable[T]) -> T:
     """Await `cleanup` to completion, even if the caller is cancelled. It must finish in bounded time.
 
     If the caller was cancelled, the cancellation is raised afterwards and the result is discarded.

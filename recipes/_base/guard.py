@@ -13,35 +13,43 @@ import asyncio
 import itertools
 import logging
 import math
+import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import FrameType, TracebackType
-from typing import Any, ClassVar, Final, Self
+from types import TracebackType
+from typing import Any, ClassVar, Final, ParamSpec, Self, TypeVar
 
 from coord._core import events
 from coord._core.backend import Backend, Session
+from coord._core.callables import call
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds
 from coord._core.model import DEFAULT, LeaseState, TxnResult
-from coord._core.waiting import AsyncMailbox
+from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import LeaseLost, LockLost, NotOwner
 from coord.ops import Compare
 from coord.recipes._base.fencing import AsyncFencedTxn, owns
-from coord.recipes._base.generators import enclosing_generator, is_advancing
 from coord.recipes._base.wait_queue import Ownership
 
 logger = logging.getLogger("coord.lock")
-
-GENERATOR_POLL_SECONDS: Final = 0.005
+P = ParamSpec("P")
+T = TypeVar("T")
 
 ENDED: Final = (LeaseState.LOST, LeaseState.RELEASED)
 """The states of a guard that no longer proves ownership."""
 
 _serials: Final = itertools.count()
+
+# Signal handlers and finalizers can run at any point, so every change to these tables is a single dict operation.
+_live: Final[dict[int, weakref.ref[GuardBase]]] = {}
+"""The guards that have been neither released nor lost, by serial number."""
+
+_retained: Final[dict[int, object]] = {}
+"""What keeps the results of ``acquire()`` and ``campaign()`` and their clients alive, by the guard's serial number."""
 
 
 class GuardBase:
@@ -50,7 +58,7 @@ class GuardBase:
     _kind: ClassVar[str] = "Lock"
     _loss_type: ClassVar[type[LeaseLost]] = LockLost
     _release_ends_block: ClassVar[bool] = False  # whether a release by another thread or task interrupts the block
-    _why_dropped: ClassVar[str] = "its guard was garbage-collected; call release() or use a with block"
+    _why_dropped: ClassVar[str] = "the call or block that acquired it was abandoned"
 
     _released = False
     _loss_cause = ""  # set when a request or the release reveals a loss
@@ -58,6 +66,8 @@ class GuardBase:
     _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
+    _acquirer: object = None  # the thread or task that acquired a lock, or the owner of a reentrant lock
+    _scopes: Collection[bytes] = ()  # identifies the locks that this guard holds
     _report_end: events.EmitEnd | None = None
 
     def __init__(
@@ -71,12 +81,13 @@ class GuardBase:
         self._on_lost = on_lost
         self._releasable = [True]  # popping is atomic, so only one of two concurrent releases proceeds
         self._waiters: list[tuple[Callable[[], bool], Callable[[], None]]] = []
-        cleanups: list[Callable[[], None]] = []
+        cleanups: list[Callable[[], None]] = [partial(_forget, self._serial)]
         if events.listeners:
             self._report_end = events.emit_acquired(self._kind.lower(), name, ownership.fence, ownership.waited)
             cleanups.append(partial(self._report_end, events.Released, "dropped"))
-        # A strong reference from the session would keep an abandoned lock held forever.
+        # A strong reference from the session would keep the lock of an interrupted call held forever.
         reference: weakref.ref[GuardBase] = weakref.ref(self, partial(_dropped, cleanups, type(self), name, session))
+        _live[self._serial] = reference
         self._unsubscribe = session.on_lost(partial(notify_loss, reference))
         cleanups.append(self._unsubscribe)
 
@@ -156,6 +167,12 @@ class GuardBase:
             raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
         return left
 
+    def _retain(self, owner: object) -> None:
+        """Keep `owner`, which refers to this guard and its client, alive until the guard is released or lost."""
+        _retained[self._serial] = owner
+        if self._notified or self._released:  # another thread was faster
+            _forget(self._serial)
+
     def _expire_at(self, until: float) -> bool:
         """Schedule the client to release ownership at this time. Return False if it has already done so."""
         limited = self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self)))
@@ -196,6 +213,7 @@ class GuardBase:
         """Notify the holder of the loss, once. This may run in the keepalive thread, so it must not block."""
         if not self._notified and not self._released:
             self._notified, cause = True, self.cause
+            _forget(self._serial)
             self._interrupt()
             self._handle_loss()
             if self._report_end is not None:
@@ -216,6 +234,7 @@ class GuardBase:
 
     def _finish(self, outcome: str) -> bool:
         """Mark the guard as released, for callers that delete the key themselves. Return False if it already was."""
+        _forget(self._serial)
         try:
             self._released = self._releasable.pop()
         except IndexError:
@@ -229,6 +248,7 @@ class GuardBase:
         """Release the guard. Return False if it had been lost or already released."""
         if self._kept_in is not None and (guards := self._kept_in()) is not None:
             guards.pop(self, None)  # first, so garbage collection releases the lock after an interrupt
+        _forget(self._serial)
         cause = (self.cause or "revoked") if self.state is LeaseState.LOST else ""
         try:
             self._released, self._loss_cause = self._releasable.pop(), cause
@@ -256,6 +276,11 @@ class GuardBase:
         await self._release()
 
 
+def _forget(serial: int) -> None:
+    _retained.pop(serial, None)
+    _live.pop(serial, None)
+
+
 def _dropped(
     cleanups: list[Callable[[], None]], guard: type[GuardBase], name: str, session: Session, _reference: object
 ) -> None:
@@ -263,11 +288,20 @@ def _dropped(
 
     This is a weak reference callback because ``__del__`` would also run for released guards and could swallow a Ctrl-C.
     """
+    if sys.is_finalizing():  # the tables are being torn down
+        return
     for cleanup in cleanups:
         cleanup()
     if session.state is LeaseState.HELD:
         # Python hides ResourceWarning by default, and the application may believe that it still holds the lock.
         warnings.warn(f"{guard._kind} {name!r} is released, because {guard._why_dropped}", RuntimeWarning, stacklevel=2)
+
+
+def live_guards(scopes: Collection[bytes]) -> list[GuardBase]:
+    """Return the guards through which this process holds any of these locks."""
+    guards = (reference() for reference in _live.copy().values())
+    wanted = set(scopes)
+    return [each for each in guards if each and not wanted.isdisjoint(each._scopes) and each.state not in ENDED]
 
 
 def notify_loss(reference: weakref.ref[GuardBase]) -> None:
@@ -351,8 +385,7 @@ def async_lost_on_close(_backend: Backend, _guard: GuardBase) -> Iterator[None]:
 class AsyncBlockGuard(GuardBase):
     """A guard whose ``async with`` block runs in a task, which is cancelled if ownership is lost."""
 
-    _block: asyncio.Task[Any] | None = None  # the task inside the block
-    _generator: FrameType | None = None  # the async generator that contains the block
+    _block: asyncio.Task[Any] | None = None  # the task that entered the block
     _earlier_cancellations = 0  # cancellation requests from before the task entered the block
     _cancelled = False  # whether this guard cancelled the task
     _callback: asyncio.Future[Any] | None = None  # keeps a running `on_lost` coroutine alive
@@ -367,13 +400,12 @@ class AsyncBlockGuard(GuardBase):
         self.check()
         self._block = asyncio.current_task()
         self._earlier_cancellations = self._block.cancelling() if self._block is not None else 0
-        self._generator = enclosing_generator(self._block)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        task, self._block, self._generator = self._block, None, None
+        task, self._block = self._block, None
         only_ours = self._cancelled and task is not None and task.uncancel() <= self._earlier_cancellations
         self._cancelled = False
         if not self._released:
@@ -397,41 +429,15 @@ class AsyncBlockGuard(GuardBase):
     def _end_block(self) -> None:
         if self._block is None or self._cancelled or self._block is asyncio.current_task():
             return
-        if self._generator is not None and enclosing_generator(asyncio.current_task()) is self._generator:
-            return
-        if self._generator is None or not self._cancel_generator():
-            self._cancel(self._block)
-
-    def _cancel_generator(self, idle_at: int = -1) -> bool:
-        """Cancel the task that is advancing the block's generator. Return False if there is none yet.
-
-        Python has no hook for the resumption of a generator, so an idle one is polled.
-        """
-        frame = self._generator
-        if frame is None:
-            return False
-        if frame.f_lasti != idle_at:
-            task = next((each for each in asyncio.all_tasks(self._loop) if is_advancing(each, frame)), None)
-            if task is not None:
-                if not (self._cancelled and task is self._block):
-                    self._cancel(task)
-                return True
-        self._loop.call_later(GENERATOR_POLL_SECONDS, self._cancel_generator, frame.f_lasti)
-        return False
-
-    def _cancel(self, task: asyncio.Task[Any]) -> None:
-        if task is not self._block:
-            self._block, self._earlier_cancellations = task, task.cancelling()
         self._cancelled = True
         self._interrupt()
-        task.cancel(f"{self._kind.lower()} {self.name!r} was lost")
+        self._block.cancel(f"{self._kind.lower()} {self.name!r} was lost")
 
 
 class AsyncGuard(AsyncBlockGuard):
     """Proof of ownership. Leaving the guard's block releases it and raises `LockLost` if ownership was lost.
 
-    In asyncio, losing ownership also cancels the block. In blocking code, a guard is thread-safe. If a guard is
-    garbage-collected while held, the lock is released in the background.
+    In asyncio, losing ownership also cancels the task that entered the block. In blocking code, a guard is thread-safe.
     """
 
     @property
@@ -451,6 +457,21 @@ class AsyncGuard(AsyncBlockGuard):
     async def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Write one key if the guard is still held. See `AsyncFencedTxn.commit` for the exceptions."""
         return await self.txn().put(key, value).commit(timeout=timeout)
+
+    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a blocking function under this guard and return its result.
+
+        In asyncio, the function runs in another thread, as with `asyncio.to_thread`. A thread cannot be stopped, so a
+        cancellation is delayed until the function has returned, and the guard's block does not end before it. In
+        blocking code, the function runs in the calling thread.
+
+        Raises:
+            LockLost: If ownership had been lost. The function was not called.
+            NotOwner: If the guard had been released. The function was not called.
+            UsageError: If the function returns a coroutine or a generator.
+        """
+        self.check()
+        return await async_in_thread(lambda: call(function, *args, **kwargs))
 
     async def release(self) -> bool:
         """Release the guard. If the server is unreachable, the client keeps trying in the background.

@@ -595,7 +595,7 @@ class Recipes:
         return DoubleBarrier(self, name, parties, ttl=ttl, timeout=timeout)
 
     def event(self: RecipeClient, name: str | bytes) -> Event:
-        """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+        """A flag that processes can wait for, with the interface of `threading.Event`.
 
         See `coord.event`.
         """

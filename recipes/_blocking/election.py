@@ -111,8 +111,8 @@ class Election(Contended[Leadership]):
     def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Leadership:
         """Wait to become the leader and return the guard.
 
-        Leadership lasts until the leader resigns or loses it, or until both the guard and this object are
-        garbage-collected.
+        Leadership lasts until the leader resigns or loses it, the client is closed, or the process exits, even if the
+        result is discarded.
 
         Args:
             value: The candidate's value, which any client can read. Defaults to a description of this process.
@@ -123,12 +123,14 @@ class Election(Contended[Leadership]):
             RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
-        return run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout))
+        leader = run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout))
+        leader._retain((leader, self._client))
+        return leader
 
     @contextmanager
     def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
-        with self.campaign(value, timeout=timeout) as leader:
+        with run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:
             yield leader
 
     @property

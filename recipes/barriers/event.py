@@ -6,7 +6,7 @@ etcd's own barrier recipe.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -17,7 +17,6 @@ from coord._core.model import DEFAULT, KeyValue
 from coord.errors import WaitTimeout
 from coord.ops import Get
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.eager import AsyncOrderedCalls
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import WaitLimit, wait_on
@@ -48,12 +47,9 @@ def is_set(item: KeyValue) -> bool:
 
 
 class AsyncEvent(Named):
-    """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+    """A flag that processes can wait for, with the interface of `threading.Event`.
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
-
-    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
-    it is the only way to catch errors.
 
     Args:
         name: The name of the event.
@@ -75,23 +71,22 @@ class AsyncEvent(Named):
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)
         self._state_key = own_range(b"events", self._key)
-        self._writes = AsyncOrderedCalls()
 
-    def set(self, *, timeout: Timeout = DEFAULT) -> Awaitable[None]:
+    async def set(self, *, timeout: Timeout = DEFAULT) -> None:
         """Set the flag and wake all waiters.
 
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been set.
         """
-        return self._writes.start(self._client._backend, partial(self._write, SET, timeout))
+        await run_async(self._retrier(timeout).overwrite(self._state_key, SET))
 
-    def clear(self, *, timeout: Timeout = DEFAULT) -> Awaitable[None]:
+    async def clear(self, *, timeout: Timeout = DEFAULT) -> None:
         """Clear the flag, so that later calls to `wait` block.
 
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been cleared.
         """
-        return self._writes.start(self._client._backend, partial(self._write, CLEAR, timeout))
+        await run_async(self._retrier(timeout).overwrite(self._state_key, CLEAR))
 
     async def is_set(self) -> bool:
         """Return whether the flag is set.
@@ -107,12 +102,8 @@ class AsyncEvent(Named):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        await self._writes.flush()
         try:
             await run_async(wait_on(self, timeout, partial(wait_for_key, self._state_key, is_set)))
         except WaitTimeout:
             return False
         return True
-
-    async def _write(self, state: bytes, timeout: Timeout) -> None:
-        await run_async(self._retrier(timeout).overwrite(self._state_key, state))

@@ -6,20 +6,20 @@ import asyncio
 import functools
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Literal, ParamSpec, TypeVar, overload
 
 from coord._core.backend import Backend
 from coord._core.callables import async_call
-from coord._core.coroutines import run_async, run_blocking
+from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.contended import AsyncGuarded, async_check_guarded
-from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.guard import AsyncGuard, live_guards
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
 from coord.recipes._base.wait_queue import WaitQueue, lock_rules
@@ -41,33 +41,10 @@ def has_exited(acquirer: object) -> bool:
     return isinstance(acquirer, threading.Thread) and not acquirer.is_alive()
 
 
-def start_release(release: Coroutine[Any, Any, bool], _pending: set[Any]) -> bool:
-    """Run a release to completion."""
-    return run_blocking(release)
-
-
-def async_start_release(release: Coroutine[Any, Any, bool], pending: set[Any]) -> Awaitable[bool]:
-    """Run a release in a task, because code written for `asyncio.Lock` does not await it."""
-    task = asyncio.create_task(release)
-    pending.add(task)
-    task.add_done_callback(pending.discard)
-    return asyncio.shield(task)
-
-
-def finish_releases(_pending: set[Any]) -> None:
-    """Do nothing: blocking releases are never pending."""
-
-
-async def async_finish_releases(pending: set[Any]) -> None:
-    """Wait for releases that were not awaited, so that the lock does not appear to be held."""
-    await asyncio.wait(pending)
-
-
 class AsyncAcquirable(AsyncGuarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]
-    _releasing: set[Any] | None = None
 
     @overload
     def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> Coroutine[Any, Any, A]: ...
@@ -78,8 +55,8 @@ class AsyncAcquirable(AsyncGuarded[A]):
     def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> Coroutine[Any, Any, A | Literal[False]]:
         """Acquire the lock, like `threading.Lock.acquire`.
 
-        This object keeps a reference to the guard. If both are garbage-collected, the lock is released with a
-        `RuntimeWarning`.
+        The lock stays held until it is released or lost, its client is closed, or the process exits, even if the result
+        is discarded or the calling thread or task ends.
 
         Args:
             blocking: False to return immediately if the lock is held.
@@ -110,14 +87,15 @@ class AsyncAcquirable(AsyncGuarded[A]):
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
+        guard._retain(self)
         self._held[guard] = caller  # last, so garbage collection releases the guard after an earlier Ctrl-C
         return guard
 
-    def release(self) -> Awaitable[bool]:
+    def release(self) -> Coroutine[Any, Any, bool]:
         """Undo the calling thread's or task's most recent acquisition through this object.
 
         Other threads or tasks may call this only after the holder has exited. To release from any thread or task, use
-        the guard. In asyncio, awaiting the result is optional.
+        the guard.
 
         Returns:
             False if the lock had been lost, otherwise True.
@@ -125,11 +103,20 @@ class AsyncAcquirable(AsyncGuarded[A]):
         Raises:
             NotOwner: If the caller does not hold the lock.
         """
-        guard = self._held.take(self._caller(), has_exited)
+        return self._release_for(self._caller())  # as in `acquire`
+
+    async def _release_for(self, caller: object) -> bool:
+        guard = self._held.take(caller or self._caller(), has_exited)
         if guard is None:
-            text = f"{self.name!r} is not held by this caller; to release it from elsewhere, use its guard"
-            raise NotOwner(text, name=self.name)
-        return async_start_release(guard._release(), vars(self).setdefault("_releasing", set()))
+            raise self._not_owner()
+        return await run_async(guard._release())
+
+    def _not_owner(self) -> NotOwner:
+        if any(guard not in self._held for guard in live_guards(self._scopes())):
+            text = "is held by this process through a different object; release it through that object or its guard"
+        else:
+            text = "is not held by this caller; to release it from elsewhere, use its guard"
+        return NotOwner(f"{self.name!r} {text}", name=self.name)
 
     async def locked(self, *, timeout: Timeout = DEFAULT) -> bool:
         """Check on the server whether any client holds the lock or, for a semaphore, whether all permits are taken.
@@ -137,8 +124,6 @@ class AsyncAcquirable(AsyncGuarded[A]):
         Raises:
             RequestError: If the request fails.
         """
-        if self._releasing:
-            await async_finish_releases(self._releasing)
         return await self._locked(timeout)
 
     async def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
@@ -179,6 +164,10 @@ class AsyncAcquirable(AsyncGuarded[A]):
 
         return locked
 
+    def _scopes(self) -> Collection[bytes]:
+        """Return an identifier for each lock that this object stands for. Objects that contend share one."""
+        return (self._key,)
+
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, lock_rules(self._key))
 
@@ -198,15 +187,15 @@ class AsyncAcquirable(AsyncGuarded[A]):
         return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
 
     async def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
-        if self._releasing:
-            await async_finish_releases(self._releasing)
         backend = self._client._backend
         try:
-            return await self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
+            guard = await self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
         except LockTimeout as late:
             raise (await self._with_holder(late) if name_holder else late) from None
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
+        guard._acquirer, guard._scopes = caller, self._scopes()
+        return guard
 
     async def _with_holder(self, late: LockTimeout) -> LockTimeout:
         """Add the holder to the error. Neither a failed read nor an invalid stored time may mask the timeout."""

@@ -6,7 +6,7 @@ out or fails releases the locks that it has already acquired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -144,6 +144,9 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
         self._names = in_order(names)
         super()._set_name(b", ".join(self._names))
         self._templates = names
+
+    def _scopes(self) -> Collection[bytes]:
+        return self._names
 
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncMultiGuard:
         own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)

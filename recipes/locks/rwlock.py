@@ -6,7 +6,7 @@ waiter watches only the nearest key that blocks it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from coord._core.backend import Backend
@@ -15,6 +15,7 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.keys import both_of
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
 from coord.recipes.locks.lock import AsyncLock
@@ -22,6 +23,9 @@ from coord.recipes.locks.lock import AsyncLock
 
 class _AsyncSide(AsyncLock):
     """One side of a read/write lock. Its contenders are those of both sides."""
+
+    def _scopes(self) -> Collection[bytes]:
+        return (both_of(self._key),)
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend

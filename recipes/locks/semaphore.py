@@ -11,7 +11,7 @@ The first caller stores the number of permits. Callers that pass a different num
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from coord._core.backend import Backend, Ticket, WatchTarget
@@ -216,6 +216,9 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         retrier = Retrier(self._client._backend, call_deadline(self._client._backend, timeout))
         await run_async(retrier.overwrite(permit_count_of(self._key), b"%d" % value))
         self.value = value
+
+    def _scopes(self) -> Collection[bytes]:
+        return (permit_count_of(self._key),)
 
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self.value)

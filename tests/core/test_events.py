@@ -119,8 +119,8 @@ def test_what_is_held_when_the_client_closes_is_reported(seen):
 
 
 def test_a_dropped_guard_is_reported(client, seen):
-    with pytest.warns(RuntimeWarning, match="garbage-collected"):
-        client.lock("a").acquire()
+    with pytest.warns(RuntimeWarning, match="abandoned"):
+        client.lock("a").__enter__()
     until(lambda: ownership(seen)[1:] == [("released", "lock", "a", "dropped")], "the keeper deletes the key")
 
 

@@ -73,38 +73,6 @@ def test_bounded_semaphore(locks: Any) -> None:
         pool.release()
 
 
-@pytest.mark.parametrize("constructor", ["Lock", "BoundedSemaphore"])
-@pytest.mark.parametrize("library", ["asyncio", "coord"])
-def test_asyncio_lock_and_semaphore(library: str, constructor: str) -> None:
-    events: list[str] = []
-
-    async def with_block(lock: Any) -> None:
-        async with lock:
-            events.append("enter")
-            await asyncio.sleep(0.01)
-            events.append("exit")
-
-    async def with_calls(lock: Any) -> None:
-        await lock.acquire()
-        try:
-            events.append("enter")
-            await asyncio.sleep(0.01)
-            events.append("exit")
-        finally:
-            lock.release()
-
-    async def main() -> None:
-        async with coord.aio.connect("memory://") as client, asyncio.timeout(30):
-            lock = getattr(asyncio if library == "asyncio" else lock_constructors(client), constructor)()
-            await asyncio.gather(*(work(lock) for work in (with_calls, with_block) * 2))
-            await with_block(lock)
-            with pytest.raises((RuntimeError, ValueError)):
-                lock.release()
-
-    asyncio.run(main())
-    assert events == ["enter", "exit"] * 5
-
-
 def data_constructors(client: Any) -> SimpleNamespace:
     return SimpleNamespace(
         Barrier=partial(client.barrier, "barrier"),
@@ -147,19 +115,10 @@ def test_barrier_and_event(make: Any) -> None:
 
 
 @pytest.mark.parametrize("library", ["asyncio", "coord"])
-def test_asyncio_barrier_and_event(library: str) -> None:
+def test_asyncio_barrier(library: str) -> None:
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
             make: Any = asyncio if library == "asyncio" else data_constructors(client)
-            event = make.Event()
-            waiter_task = asyncio.create_task(event.wait())
-            event.set()
-            assert await waiter_task
-            event.set()
-            event.clear()
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(event.wait(), 0.1)
-
             b = make.Barrier(3)
             others = [asyncio.create_task(b.wait()) for _ in range(2)]
             async with b as position:

@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.style.sources import library, report
 
-SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox", "AsyncOrderedCalls"}
+SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox"}
 """Internal classes, which differ because event loops and threads work differently."""
 
 RENAMED = {"__enter__": "__aenter__", "__exit__": "__aexit__", "__iter__": "__aiter__", "__next__": "__anext__"}

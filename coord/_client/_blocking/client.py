@@ -41,7 +41,6 @@ from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._wire.watch import WatchSpec
 from coord.ops import Get, Order, Target
-from coord.recipes._base.eager import finish_calls
 from coord.recipes._blocking._methods import Recipes
 
 if TYPE_CHECKING:
@@ -120,14 +119,10 @@ class Client(ClientBase, Recipes):
 
         Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
         most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
-        for a running `every` or `leader_only` function. In asyncio, calls that were not awaited, such as `put_nowait`,
-        are completed first.
+        for a running `every` or `leader_only` function.
         """
         try:
-            try:
-                finish_calls(self._unchecked_backend)
-            finally:
-                self._tasks.close()
+            self._tasks.close()
         finally:
             try:
                 self._unchecked_backend.close()

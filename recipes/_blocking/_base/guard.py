@@ -5,11 +5,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from coord._core.callables import call
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds
 from coord._core.model import DEFAULT, TxnResult
-from coord._core.waiting import Mailbox
-from coord.recipes._base.guard import BlockGuard, GuardBase
+from coord._core.waiting import Mailbox, in_thread
+from coord.recipes._base.guard import BlockGuard, GuardBase, P, T
 from coord.recipes._blocking._base.fencing import FencedTxn
 
 
@@ -43,8 +44,7 @@ class GuardEvent:
 class Guard(BlockGuard):
     """Proof of ownership. Leaving the guard's block releases it and raises `LockLost` if ownership was lost.
 
-    In asyncio, losing ownership also cancels the block. In blocking code, a guard is thread-safe. If a guard is
-    garbage-collected while held, the lock is released in the background.
+    In asyncio, losing ownership also cancels the task that entered the block. In blocking code, a guard is thread-safe.
     """
 
     @property
@@ -64,6 +64,21 @@ class Guard(BlockGuard):
     def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Write one key if the guard is still held. See `FencedTxn.commit` for the exceptions."""
         return self.txn().put(key, value).commit(timeout=timeout)
+
+    def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a blocking function under this guard and return its result.
+
+        In asyncio, the function runs in another thread, as with `asyncio.to_thread`. A thread cannot be stopped, so a
+        cancellation is delayed until the function has returned, and the guard's block does not end before it. In
+        blocking code, the function runs in the calling thread.
+
+        Raises:
+            LockLost: If ownership had been lost. The function was not called.
+            NotOwner: If the guard had been released. The function was not called.
+            UsageError: If the function returns a coroutine or a generator.
+        """
+        self.check()
+        return in_thread(lambda: call(function, *args, **kwargs))
 
     def release(self) -> bool:
         """Release the guard. If the server is unreachable, the client keeps trying in the background.

@@ -10,19 +10,15 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.errors import WaitTimeout
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.eager import OrderedCalls
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.waiting import wait_on
 from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key
 
 
 class Event(Named):
-    """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+    """A flag that processes can wait for, with the interface of `threading.Event`.
 
     An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
-
-    In asyncio, `set` and `clear` send their requests in the background, in call order. Awaiting them is optional, but
-    it is the only way to catch errors.
 
     Args:
         name: The name of the event.
@@ -44,7 +40,6 @@ class Event(Named):
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)
         self._state_key = own_range(b"events", self._key)
-        self._writes = OrderedCalls()
 
     def set(self, *, timeout: Timeout = DEFAULT) -> None:
         """Set the flag and wake all waiters.
@@ -52,7 +47,7 @@ class Event(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been set.
         """
-        return self._writes.start(self._client._backend, partial(self._write, SET, timeout))
+        run_blocking(self._retrier(timeout).overwrite(self._state_key, SET))
 
     def clear(self, *, timeout: Timeout = DEFAULT) -> None:
         """Clear the flag, so that later calls to `wait` block.
@@ -60,7 +55,7 @@ class Event(Named):
         Raises:
             CallTimeout: If the server is unreachable. The flag may have been cleared.
         """
-        return self._writes.start(self._client._backend, partial(self._write, CLEAR, timeout))
+        run_blocking(self._retrier(timeout).overwrite(self._state_key, CLEAR))
 
     def is_set(self) -> bool:
         """Return whether the flag is set.
@@ -76,12 +71,8 @@ class Event(Named):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        self._writes.flush()
         try:
             run_blocking(wait_on(self, timeout, partial(wait_for_key, self._state_key, is_set)))
         except WaitTimeout:
             return False
         return True
-
-    def _write(self, state: bytes, timeout: Timeout) -> None:
-        run_blocking(self._retrier(timeout).overwrite(self._state_key, state))

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Literal, TypeVar, overload
+from typing import Literal, TypeVar, overload
 
 from coord._core.backend import Backend
 from coord._core.callables import call
@@ -17,13 +17,14 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
 from coord.recipes._base.client import call_deadline
+from coord.recipes._base.guard import live_guards
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
 from coord.recipes._base.wait_queue import WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes._blocking._base.contended import Guarded, check_guarded
 from coord.recipes._blocking._base.guard import Guard
-from coord.recipes.locks.acquirable import HOLDER_KEYS, P, R, finish_releases, has_exited, start_release
+from coord.recipes.locks.acquirable import HOLDER_KEYS, P, R, has_exited
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
 A = TypeVar("A", bound=Guard)
@@ -33,7 +34,6 @@ class Acquirable(Guarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]
-    _releasing: set[Any] | None = None
 
     @overload
     def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> A: ...
@@ -44,8 +44,8 @@ class Acquirable(Guarded[A]):
     def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]:
         """Acquire the lock, like `threading.Lock.acquire`.
 
-        This object keeps a reference to the guard. If both are garbage-collected, the lock is released with a
-        `RuntimeWarning`.
+        The lock stays held until it is released or lost, its client is closed, or the process exits, even if the result
+        is discarded or the calling thread or task ends.
 
         Args:
             blocking: False to return immediately if the lock is held.
@@ -76,6 +76,7 @@ class Acquirable(Guarded[A]):
             except LockTimeout:
                 return False
         guard._kept_in = weakref.ref(self._held)
+        guard._retain(self)
         self._held[guard] = caller  # last, so garbage collection releases the guard after an earlier Ctrl-C
         return guard
 
@@ -83,7 +84,7 @@ class Acquirable(Guarded[A]):
         """Undo the calling thread's or task's most recent acquisition through this object.
 
         Other threads or tasks may call this only after the holder has exited. To release from any thread or task, use
-        the guard. In asyncio, awaiting the result is optional.
+        the guard.
 
         Returns:
             False if the lock had been lost, otherwise True.
@@ -91,11 +92,20 @@ class Acquirable(Guarded[A]):
         Raises:
             NotOwner: If the caller does not hold the lock.
         """
-        guard = self._held.take(self._caller(), has_exited)
+        return self._release_for(self._caller())  # as in `acquire`
+
+    def _release_for(self, caller: object) -> bool:
+        guard = self._held.take(caller or self._caller(), has_exited)
         if guard is None:
-            text = f"{self.name!r} is not held by this caller; to release it from elsewhere, use its guard"
-            raise NotOwner(text, name=self.name)
-        return start_release(guard._release(), vars(self).setdefault("_releasing", set()))
+            raise self._not_owner()
+        return run_blocking(guard._release())
+
+    def _not_owner(self) -> NotOwner:
+        if any(guard not in self._held for guard in live_guards(self._scopes())):
+            text = "is held by this process through a different object; release it through that object or its guard"
+        else:
+            text = "is not held by this caller; to release it from elsewhere, use its guard"
+        return NotOwner(f"{self.name!r} {text}", name=self.name)
 
     def locked(self, *, timeout: Timeout = DEFAULT) -> bool:
         """Check on the server whether any client holds the lock or, for a semaphore, whether all permits are taken.
@@ -103,8 +113,6 @@ class Acquirable(Guarded[A]):
         Raises:
             RequestError: If the request fails.
         """
-        if self._releasing:
-            finish_releases(self._releasing)
         return self._locked(timeout)
 
     def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
@@ -145,6 +153,10 @@ class Acquirable(Guarded[A]):
 
         return locked
 
+    def _scopes(self) -> Collection[bytes]:
+        """Return an identifier for each lock that this object stands for. Objects that contend share one."""
+        return (self._key,)
+
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, lock_rules(self._key))
 
@@ -164,15 +176,15 @@ class Acquirable(Guarded[A]):
         return run_blocking(self._queue(backend).take(describe_caller(self._client), options, own))
 
     def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
-        if self._releasing:
-            finish_releases(self._releasing)
         backend = self._client._backend
         try:
-            return self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
+            guard = self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
         except LockTimeout as late:
             raise (self._with_holder(late) if name_holder else late) from None
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
+        guard._acquirer, guard._scopes = caller, self._scopes()
+        return guard
 
     def _with_holder(self, late: LockTimeout) -> LockTimeout:
         """Add the holder to the error. Neither a failed read nor an invalid stored time may mask the timeout."""

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 from coord._core.backend import Backend
@@ -61,6 +61,9 @@ class Locks(Acquirable[MultiGuard]):
         self._names = in_order(names)
         super()._set_name(b", ".join(self._names))
         self._templates = names
+
+    def _scopes(self) -> Collection[bytes]:
+        return self._names
 
     def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> MultiGuard:
         own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)

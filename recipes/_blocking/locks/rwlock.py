@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from coord._core.backend import Backend
@@ -11,6 +11,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
+from coord.recipes._base.keys import both_of
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
@@ -19,6 +20,9 @@ from coord.recipes.locks.contenders import Contender, rwlock_contenders
 
 class _Side(Lock):
     """One side of a read/write lock. Its contenders are those of both sides."""
+
+    def _scopes(self) -> Collection[bytes]:
+        return (both_of(self._key),)
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
@@ -83,6 +83,9 @@ class Semaphore(Acquirable[Permit]):
         retrier = Retrier(self._client._backend, call_deadline(self._client._backend, timeout))
         run_blocking(retrier.overwrite(permit_count_of(self._key), b"%d" % value))
         self.value = value
+
+    def _scopes(self) -> Collection[bytes]:
+        return (permit_count_of(self._key),)
 
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self.value)

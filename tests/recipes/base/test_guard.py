@@ -262,7 +262,7 @@ def test_a_session_remembers_no_guard_that_is_gone() -> None:
     lock = Lock(client, "stock")
     for _ in range(5):
         lock.acquire().release()
-        Lock(client, "stock").acquire()
+        Lock(client, "stock").__enter__()
         gc.collect()
         client.place.clock.advance(0.01)
         client.keep()

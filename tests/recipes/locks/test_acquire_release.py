@@ -54,7 +54,7 @@ def test_acquire_release_and_timeouts(kind: str, api: str, coord_server: Any) ->
         assert await result(rival.release()) is True
 
         held = await result(lock.acquire(blocking=False))
-        lock.release()  # not awaited, as with asyncio.Lock
+        assert await result(lock.release()) is True
         assert not await result(lock.locked())
         assert held.ended
         assert not held.lost
@@ -201,5 +201,19 @@ def test_the_task_that_calls_acquire_is_the_holder_even_if_another_task_runs_it(
                 for _ in range(times):
                     assert await lock.release()
                 assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+def test_a_release_that_is_not_awaited_changes_nothing() -> None:
+    async def main() -> None:
+        place = Place()
+        lock = AsyncLock(place.client(), "stock")
+        held = await lock.acquire()
+        lock.release().close()
+        await asyncio.sleep(0)
+        assert held.state is LeaseState.HELD
+        assert await asyncio.shield(lock.release()), "it runs in another task, on behalf of this one"
+        assert not places(place)
 
     asyncio.run(main())

@@ -9,11 +9,13 @@ import os
 import socket
 import threading
 import warnings
+import weakref
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
+import coord
 from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable
 from coord.ops import Get, Put, Txn
@@ -69,18 +71,41 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     assert keys(place) == []
 
 
-def test_a_guard_that_is_collected_while_held_releases_the_lock_and_warns() -> None:
+def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
     place = Place()
     client = place.client()
-    with pytest.warns(RuntimeWarning, match=r"Lock 'stock' is released, because its guard was garbage-collected"):
-        Lock(client, "stock").acquire()
+    key = Lock(client, "stock").acquire().key
+    gc.collect()
     client.keep()
-    assert keys(place) == []
-    kept = [Lock(client, "stock").acquire()]
-    client.keep()
-    assert keys(place) == [kept[0].key]
-    with pytest.warns(RuntimeWarning, match="use a with block"):
-        kept.clear()
+    assert keys(place) == [key]
+    with pytest.raises(NotOwner, match="held by this process through a different object"):
+        Lock(client, "stock").release()
+    with pytest.raises(NotOwner, match="not held by this caller"):
+        Lock(client, "never acquired").release()
+
+
+@pytest.mark.parametrize("end", ["release", "close"])
+def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_server: Any) -> None:
+    client = coord.connect(coord_server.url)
+    guard, owner = weakref.ref(client.lock("stock").acquire()), weakref.ref(client)
+    del client
+    gc.collect()
+    held, kept = guard(), owner()
+    assert held is not None
+    assert kept is not None
+    with kept:
+        if end == "release":
+            assert held.release()
+    del held, kept
+    gc.collect()
+    assert (guard(), owner()) == (None, None)
+
+
+def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
+    place = Place()
+    client = place.client()
+    with pytest.warns(RuntimeWarning, match="Lock 'stock' is released, because .* was abandoned"):
+        Lock(client, "stock").__enter__()
     client.keep()
     assert keys(place) == []
 

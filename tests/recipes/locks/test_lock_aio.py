@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -313,37 +312,58 @@ def test_a_closed_loop_is_not_notified() -> None:
     assert held.state is LeaseState.LOST
 
 
-@pytest.mark.parametrize("idle", [False, True], ids=["while it waits", "while it is idle"])
-def test_a_loss_stops_a_generator_that_is_advanced_by_different_tasks(idle: bool) -> None:
+def test_a_generator_that_outlives_the_task_that_entered_its_block_reports_a_loss_at_its_end() -> None:
     async def program() -> None:
         client = Place().client()
 
-        @asynccontextmanager
-        async def locked() -> AsyncIterator[None]:
-            async with AsyncLock(client, "stock"):
-                yield
+        async def rows() -> AsyncIterator[bool]:
+            async with AsyncLock(client, "stock") as held:
+                yield held.lost.is_set()
+                yield held.lost.is_set()
 
-        async def rows() -> AsyncIterator[int]:
-            async with locked():
-                yield 1
-                await asyncio.Event().wait()
-
-        async def following(items: AsyncIterator[int]) -> int | None:
-            return await anext(items, None)
+        async def first(items: AsyncIterator[bool]) -> bool:
+            return await anext(items)
 
         items = rows()
-        assert await asyncio.create_task(following(items)) == 1
-        if idle:
-            lose_from_a_thread(client)
-            await turns()
-        step = asyncio.create_task(following(items))
-        if not idle:
-            await turns()
-            lose_from_a_thread(client)
-        await asyncio.wait([step])  # awaiting it directly would turn the test's own timeout into LockLost
-        assert isinstance(step.exception(), LockLost)
+        assert await asyncio.create_task(first(items)) is False
+        lose_from_a_thread(client)
+        await turns()
+        assert await anext(items) is True
+        with pytest.raises(LockLost):
+            await anext(items)
 
     run(program())
+
+
+@pytest.mark.parametrize("by", ["its caller", "the end of the event loop"])
+def test_to_thread_keeps_the_lock_until_the_thread_ends_although_the_task_is_cancelled(by: str) -> None:
+    place = Place()
+    started, may_end = threading.Event(), threading.Event()
+    seen: list[LeaseState] = []
+
+    def work(held: AsyncGuard) -> None:
+        started.set()
+        may_end.wait(60)
+        seen.append(held.state)
+
+    async def holder() -> None:
+        async with AsyncLock(place.client(), "stock") as held:
+            assert await held.to_thread(int, "11", base=2) == 3
+            await held.to_thread(work, held)
+
+    async def program() -> None:
+        task = asyncio.create_task(holder())
+        await asyncio.to_thread(started.wait, 60)
+        for each in [task] if by == "its caller" else asyncio.all_tasks() - {asyncio.current_task()}:
+            each.cancel()
+        await turns()
+        may_end.set()
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    run(program())
+    assert seen == [LeaseState.HELD]
+    assert keys(place) == []
 
 
 def test_a_lost_block_that_ends_in_another_task_does_not_release_its_successor() -> None:

@@ -96,10 +96,10 @@ def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> No
         assert sorted(held.keys.values()) == keys(place)
 
 
-def test_a_dropped_guard_releases_all_locks() -> None:
+def test_an_abandoned_block_releases_all_locks() -> None:
     place = Place()
     client = place.client()
-    held = Locks(client, "a", "b").acquire()
+    held = Locks(client, "a", "b").__enter__()
     assert len(keys(place)) == 2
     del held
     gc.collect()

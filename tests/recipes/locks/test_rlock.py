@@ -126,10 +126,10 @@ def test_what_was_lost_is_not_entered_again() -> None:
         assert again.fence > outer.fence
 
 
-def test_dropped_guards_release_it_with_the_last_one() -> None:
+def test_abandoned_blocks_release_it_with_the_last_one() -> None:
     place = Place()
     client = place.client()
-    outer, inner = RLock(client, "stock").acquire(), RLock(client, "stock").acquire()
+    outer, inner = RLock(client, "stock").__enter__(), RLock(client, "stock").__enter__()
     del outer
     gc.collect()
     client.keep()
