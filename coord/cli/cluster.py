@@ -7,15 +7,16 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
-import typer
+import click
 
 from coord._core.model import ClusterMember
 from coord._core.waiting import Mailbox
 from coord._wire.statuses import LEARNER_NOT_READY
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command, Group
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, RequestRefused, Unavailable, UsageError
 from coord.server.run.local_cluster import LocalCluster
 
@@ -29,25 +30,22 @@ NO_LEADER: Final = (
 )
 _RETRY_SECONDS = 1.0
 
-MemberId = Annotated[str, typer.Argument(help="ID of the member in hexadecimal.")]
+_member_id_argument = click.argument("member", help="ID of the member in hexadecimal.")
 
-app = typer.Typer(help="Run a test cluster on this machine.", no_args_is_help=True)
-members = typer.Typer(help="List, add and remove members of the cluster.", no_args_is_help=True)
+app = Group(help="Run a test cluster on this machine.")
+members = Group(help="List, add and remove members of the cluster.")
 
 
-@app.command()
-def start(
-    size: Annotated[int, typer.Option(help="Number of members, 1 to 9.")] = 3,
-    port: Annotated[
-        int,
-        typer.Option(
-            min=1,
-            max=65000,
-            help="Client port of the first member; each additional member adds 10.",
-        ),
-    ] = 2379,
-    data_dir: Annotated[Path | None, typer.Option(help="Data directory; temporary by default.")] = None,
-) -> None:
+@app.command(example="coord cluster start --size 3 --port 2379")
+@click.option("--size", default=3, help="Number of members, 1 to 9.")
+@click.option(
+    "--port",
+    type=click.IntRange(min=1, max=65000),
+    default=2379,
+    help="Client port of the first member; each additional member adds 10.",
+)
+@click.option("--data-dir", type=click.Path(path_type=Path), help="Data directory; temporary by default.")
+def start(size: int, port: int, data_dir: Path | None) -> None:
     """Start a cluster and keep it running until Ctrl-C."""
     with ExitStack() as stack:
         # Handle SIGTERM like Ctrl-C, so that the members are stopped and the directory is deleted.
@@ -60,13 +58,14 @@ def start(
         Mailbox().wait()
 
 
-@members.command("list")
-def list_members(context: typer.Context) -> None:
+@members.command("list", example="coord member list")
+@click.pass_obj
+def list_members(options: Options) -> None:
     """List all members."""
-    with options_of(context).connect() as client:
+    with options.connect() as client:
         all_members = client.members()
         leader = client.status().leader
-    if options_of(context).json:
+    if options.json:
         output.as_json({"members": [_document(member, leader) for member in all_members]})
         return
     for member in all_members:
@@ -75,24 +74,22 @@ def list_members(context: typer.Context) -> None:
         output.line(f"{member.id:x}  {kind:7}  {name}  {','.join(member.peer_urls)}  {','.join(member.client_urls)}")
 
 
-@members.command()
-def add(
-    context: typer.Context,
-    peer_url: Annotated[list[str], typer.Argument(help="URL at which the other members will reach it.")],
-    learner: Annotated[bool, typer.Option("--learner", help="Add it as a learner and return immediately.")] = False,
-    voter: Annotated[
-        bool,
-        typer.Option("--voter", help="Add it as a voter immediately. A wrong URL can make the cluster lose quorum."),
-    ] = False,
-) -> None:
+@members.command(example="coord member add --learner http://127.0.0.1:2390")
+@click.argument("peer_url", nargs=-1, required=True, help="URL at which the other members will reach it.")
+@click.option("--learner", is_flag=True, help="Add it as a learner and return immediately.")
+@click.option(
+    "--voter", is_flag=True, help="Add it as a voter immediately. A wrong URL can make the cluster lose quorum."
+)
+@click.pass_obj
+def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool) -> None:
     """Add a member and wait until it is a voting member.
 
     It is added as a learner and promoted once it has started and caught up. A learner does not count toward the quorum,
     so a wrong URL is harmless.
     """
     if learner and voter:
-        raise typer.BadParameter("--learner and --voter cannot be used together")
-    with _client(context) as client:
+        raise click.UsageError("--learner and --voter cannot be used together")
+    with _client(options) as client:
         added = client.maintenance.add_member(peer_url, learner=not voter)
         all_members = client.members()
         initial_cluster = [f"{member.name or 'NAME'}={url}" for member in all_members for url in member.peer_urls]
@@ -119,30 +116,37 @@ def _promote(client: Client, member_id: int) -> None:
             return
 
 
-@members.command()
-def promote(context: typer.Context, member: MemberId) -> None:
+@members.command(example="coord member promote 8e9e05c52164694d")
+@_member_id_argument
+@click.pass_obj
+def promote(options: Options, member: str) -> None:
     """Make a learner a voting member."""
-    with _client(context) as client:
+    with _client(options) as client:
         client.maintenance.promote_member(_id(member))
 
 
-@members.command()
-def remove(context: typer.Context, member: MemberId) -> None:
+@members.command(example="coord member remove 8e9e05c52164694d")
+@_member_id_argument
+@click.pass_obj
+def remove(options: Options, member: str) -> None:
     """Remove a member permanently."""
-    with _client(context) as client:
+    with _client(options) as client:
         client.maintenance.remove_member(_id(member))
 
 
-def move_leader(context: typer.Context, member: MemberId) -> None:
+@click.command("move-leader", cls=Command, example="coord move-leader 8e9e05c52164694d")
+@_member_id_argument
+@click.pass_obj
+def move_leader(options: Options, member: str) -> None:
     """Transfer leadership to another member."""
-    with _client(context) as client:
+    with _client(options) as client:
         client.maintenance.move_leader(_id(member))
 
 
 @contextmanager
-def _client(context: typer.Context) -> Iterator[Client]:
+def _client(options: Options) -> Iterator[Client]:
     """Connect. If a request fails because the cluster has no leader, print how to recover."""
-    with options_of(context).connect() as client:
+    with options.connect() as client:
         try:
             yield client
         except (CallTimeout, OutcomeUnknown, Unavailable):

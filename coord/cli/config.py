@@ -6,115 +6,139 @@ The command does not know the applications' models, so it cannot validate values
 from __future__ import annotations
 
 import socket
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any, get_args
 
-import typer
+import click
 
 import coord
 from coord._system.processes import user_name
 from coord.cli import config_files, output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 from coord.recipes.config.history import ConfigDifference
 from coord.recipes.config.rollout import without_rollout
 from coord.recipes.config.sources import load_file
 
 DEFAULT_KEEP = 100
 
-app = typer.Typer(help="Read and change a configuration, and show its history.", no_args_is_help=True)
+app = Group(help="Read and change a configuration, and show its history.")
 
-Prefix = Annotated[str, typer.Argument(help="Prefix of the keys of the configuration.", show_default=False)]
-Revision = Annotated[int, typer.Argument(help="A revision in the history.", show_default=False)]
-Keep = Annotated[int, typer.Option(min=1, help="Size of the history; use the same value as your applications.")]
-Author = Annotated[str | None, typer.Option(help="Author of the change; by default the user and the host.")]
+_prefix_argument = click.argument("prefix", help="Prefix of the keys of the configuration.")
+_keep_option = click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    default=DEFAULT_KEEP,
+    help="Size of the history; use the same value as your applications.",
+)
+_author_option = click.option("--author", help="Author of the change; by default the user and the host.")
 
 
-@app.command()
-def get(
-    context: typer.Context,
-    prefix: Prefix,
-    field: Annotated[str | None, typer.Argument(help="Path of a field; all fields by default.")] = None,
-) -> None:
-    """Print all stored fields, or the value of one. Exit code 1 if that field is not stored."""
-    options = options_of(context)
-    with _config(context, prefix) as config:
+@app.command("list", example="coord config list")
+@click.pass_obj
+def list_configs(options: Options) -> None:
+    """List the configurations with their last change."""
+    with options.connect() as client:
+        histories = {prefix: client.config(prefix).history() for prefix in client.inventory(locks=False).configs}
+    rows = [
+        {"prefix": prefix, "revision": last.revision, "changed": last.time, "author": last.author}
+        for prefix, entries in histories.items()
+        for last in entries[-1:]
+    ]
+    output.records(options.json, "configs", rows, ("prefix", "revision", "changed", "author"))
+
+
+@app.command(example="coord config get /app/ level")
+@_prefix_argument
+@click.argument("field", required=False, help="Path of a field; all fields by default.")
+@click.pass_obj
+def get(options: Options, prefix: str, field: str | None) -> None:
+    """Print all stored fields, or the value of one. Exit status 1 if that field is not stored."""
+    with _config(options, prefix) as config:
         snapshot = config.stored(timeout=options.timeout)
     if field is not None and field not in snapshot.texts:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
-        raise typer.Exit(1)
+        sys.exit(1)
     if options.json:
         chosen = snapshot.texts if field is None else {field: snapshot.texts[field]}
         output.as_json({"revision": snapshot.revision, "fields": dict(chosen)})
     elif field is not None:
-        output.line(_shown(snapshot.texts[field]))
+        output.verbatim(_shown(snapshot.texts[field]))
     else:
         _fields(snapshot.texts)
 
 
-@app.command("set")
+@app.command("set", example="coord config set /app/ level=debug workers=8")
+@_prefix_argument
+@click.argument("fields", nargs=-1, help="FIELD=VALUE.")
+@click.option("--unset", multiple=True, help="Field to delete. Can be repeated.")
+@_keep_option
+@_author_option
+@click.pass_obj
 def change(
-    context: typer.Context,
-    prefix: Prefix,
-    fields: Annotated[list[str] | None, typer.Argument(help="FIELD=VALUE.")] = None,
-    unset: Annotated[list[str] | None, typer.Option(help="Field to delete. Can be repeated.")] = None,
-    keep: Keep = DEFAULT_KEEP,
-    author: Author = None,
+    options: Options, prefix: str, fields: tuple[str, ...], unset: tuple[str, ...], keep: int, author: str | None
 ) -> None:
     """Change one or more fields atomically."""
-    texts = dict(_pair(word) for word in fields or []) | dict.fromkeys(unset or [])
+    texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
     if not texts:
-        raise typer.BadParameter("nothing to change: give FIELD=VALUE or --unset FIELD")
-    with _config(context, prefix, keep, author) as config:
-        _report(context, config.update_stored(texts, timeout=options_of(context).timeout))
+        raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
+    with _config(options, prefix, keep, author) as config:
+        _report(options, config.update_stored(texts, timeout=options.timeout))
 
 
-@app.command()
-def export(
-    context: typer.Context,
-    prefix: Prefix,
-    file_format: Annotated[config_files.FileFormat, typer.Option("--format", help="Format of the output.")] = "yaml",
-) -> None:
+@app.command(example="coord config export /app/ --format toml")
+@_prefix_argument
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(get_args(config_files.FileFormat)),
+    default="yaml",
+    help="Format of the output.",
+)
+@click.pass_obj
+def export(options: Options, prefix: str, file_format: config_files.FileFormat) -> None:
     """Print the stored fields as YAML, JSON or TOML. A rollout in progress is not included."""
-    with _config(context, prefix) as config:
+    with _config(options, prefix) as config:
         texts = without_rollout(config.stored().texts)
-    output.raw(config_files.dump(texts, "json" if options_of(context).json else file_format).encode())
+    output.raw(config_files.dump(texts, "json" if options.json else file_format).encode())
 
 
-@app.command()
-def apply(
-    context: typer.Context,
-    prefix: Prefix,
-    file: Annotated[Path, typer.Argument(help="A .yaml, .yml, .json or .toml file.", show_default=False)],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
-    prune: Annotated[bool, typer.Option("--prune", help="Delete the fields that are not in the file.")] = False,
-    keep: Keep = DEFAULT_KEEP,
-    author: Author = None,
-) -> None:
+@app.command(example="coord config apply /app/ app.yaml --dry-run")
+@_prefix_argument
+@click.argument("file", type=click.Path(path_type=Path), help="A .yaml, .yml, .json or .toml file.")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--prune", is_flag=True, help="Delete the fields that are not in the file.")
+@_keep_option
+@_author_option
+@click.pass_obj
+def apply(options: Options, prefix: str, file: Path, dry_run: bool, prune: bool, keep: int, author: str | None) -> None:
     """Store the fields of a file atomically. Fails if the configuration is changed concurrently."""
     document = load_file(file)
     if prune and not document:
-        raise typer.BadParameter(f"{file} is empty, so --prune would delete every field")
-    with _config(context, prefix, keep, author) as config:
+        raise click.UsageError(f"{file} is empty, so --prune would delete every field")
+    with _config(options, prefix, keep, author) as config:
         stored = config.stored()
         before = without_rollout(stored.texts)
         after = ({} if prune else dict(before)) | config_files.texts_of(document, before)
         changes = {path: after.get(path) for path in sorted({*before, *after}) if before.get(path) != after.get(path)}
         if dry_run:
             differences = [ConfigDifference(path, before.get(path), text) for path, text in changes.items()]
-            _differences(options_of(context).json, differences)
+            _differences(options.json, differences)
         else:
-            _report(context, config.update_stored(changes, if_revision=stored.revision))
+            _report(options, config.update_stored(changes, if_revision=stored.revision))
 
 
-@app.command()
-def history(context: typer.Context, prefix: Prefix) -> None:
+@app.command(example="coord config history /app/")
+@_prefix_argument
+@click.pass_obj
+def history(options: Options, prefix: str) -> None:
     """List all changes, oldest first, with time and author."""
-    options = options_of(context)
-    with _config(context, prefix) as config:
+    with _config(options, prefix) as config:
         entries = config.history(timeout=options.timeout)
     if options.json:
         output.as_json(
@@ -146,82 +170,94 @@ def history(context: typer.Context, prefix: Prefix) -> None:
     )
 
 
-@app.command()
-def diff(
-    context: typer.Context,
-    prefix: Prefix,
-    before: Revision,
-    after: Annotated[int | None, typer.Argument(help="Another revision; the current state by default.")] = None,
-) -> None:
+@app.command(example="coord config diff /app/ 2")
+@_prefix_argument
+@click.argument("before", type=int, help="A revision in the history.")
+@click.argument("after", type=int, required=False, help="Another revision; the current state by default.")
+@click.pass_obj
+def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
     """Show the fields that differ between two revisions."""
-    options = options_of(context)
-    with _config(context, prefix) as config:
+    with _config(options, prefix) as config:
         _differences(options.json, config.diff(before, after, timeout=options.timeout))
 
 
-@app.command()
-def rollback(
-    context: typer.Context, prefix: Prefix, revision: Revision, keep: Keep = DEFAULT_KEEP, author: Author = None
-) -> None:
+@app.command(example="coord config rollback /app/ 2")
+@_prefix_argument
+@click.argument("revision", type=int, help="A revision in the history.")
+@_keep_option
+@_author_option
+@click.pass_obj
+def rollback(options: Options, prefix: str, revision: int, keep: int, author: str | None) -> None:
     """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
-    with _config(context, prefix, keep, author) as config:
-        _report(context, config.rollback(revision, timeout=options_of(context).timeout))
+    with _config(options, prefix, keep, author) as config:
+        _report(options, config.rollback(revision, timeout=options.timeout))
 
 
-@app.command()
+@app.command(example="coord config rollout /app/ level=trace --percent 10")
+@_prefix_argument
+@click.argument("fields", nargs=-1, help="FIELD=VALUE; if omitted, change the target of the current rollout.")
+@click.option("--percent", type=click.FloatRange(min=0, max=100), help="Percentage of the processes.")
+@click.option("--label", multiple=True, help="NAME=VALUE. Only processes with all these labels. Can be repeated.")
+@_keep_option
+@_author_option
+@click.pass_obj
 def rollout(
-    context: typer.Context,
-    prefix: Prefix,
-    fields: Annotated[
-        list[str] | None,
-        typer.Argument(help="FIELD=VALUE; if omitted, change the target of the current rollout."),
-    ] = None,
-    percent: Annotated[float | None, typer.Option(min=0, max=100, help="Percentage of the processes.")] = None,
-    label: Annotated[
-        list[str] | None, typer.Option(help="NAME=VALUE. Only processes with all these labels. Can be repeated.")
-    ] = None,
-    keep: Keep = DEFAULT_KEEP,
-    author: Author = None,
+    options: Options,
+    prefix: str,
+    fields: tuple[str, ...],
+    percent: float | None,
+    label: tuple[str, ...],
+    keep: int,
+    author: str | None,
 ) -> None:
     """Change fields for a subset of the processes. Use promote to apply the change to all."""
     if percent is None and not label:
-        raise typer.BadParameter("select the processes with --percent, --label, or both")
-    texts = dict(_pair(word) for word in fields or []) or None
+        raise click.UsageError("select the processes with --percent, --label, or both")
+    texts = dict(_pair(word) for word in fields) or None
     labels = dict(_pair(word) for word in label) if label else None
-    with _config(context, prefix, keep, author) as config:
+    with _config(options, prefix, keep, author) as config:
         _report(
-            context,
-            config.rollout(texts, percent=percent, labels=labels, raw=True, timeout=options_of(context).timeout),
+            options,
+            config.rollout(texts, percent=percent, labels=labels, raw=True, timeout=options.timeout),
         )
 
 
-@app.command()
-def promote(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
+@app.command(example="coord config promote /app/")
+@_prefix_argument
+@_keep_option
+@_author_option
+@click.pass_obj
+def promote(options: Options, prefix: str, keep: int, author: str | None) -> None:
     """Apply the current rollout to all processes."""
-    with _config(context, prefix, keep, author) as config:
-        _report(context, config.promote(timeout=options_of(context).timeout))
+    with _config(options, prefix, keep, author) as config:
+        _report(options, config.promote(timeout=options.timeout))
 
 
-@app.command()
-def abort(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
+@app.command(example="coord config abort /app/")
+@_prefix_argument
+@_keep_option
+@_author_option
+@click.pass_obj
+def abort(options: Options, prefix: str, keep: int, author: str | None) -> None:
     """Cancel the current rollout."""
-    with _config(context, prefix, keep, author) as config:
-        _report(context, config.abort(timeout=options_of(context).timeout))
+    with _config(options, prefix, keep, author) as config:
+        _report(options, config.abort(timeout=options.timeout))
 
 
 @contextmanager
 def _config(
-    context: typer.Context, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None
+    options: Options, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None
 ) -> Iterator[coord.Config]:
-    with options_of(context).connect() as client:
+    with options.connect() as client:
         yield client.config(prefix, keep=keep, author=author or f"{user_name()} on {socket.gethostname()}")
 
 
-def _report(context: typer.Context, result: coord.ConfigChange[Any]) -> None:
-    if options_of(context).json:
+def _report(options: Options, result: coord.ConfigChange[Any]) -> None:
+    if options.json:
         output.as_json({"revision": result.revision, "changed": [each.field for each in result.differences]})
     else:
-        _differences(False, result.differences)
+        for each in result.differences:  # without values, which would end up in the logs of deployments
+            output.line(f"{'deleted' if each.after is None else 'changed'} {each.field}")
         output.line(f"revision {result.revision}")
 
 
@@ -248,5 +284,5 @@ def _shown(text: str) -> str:
 def _pair(word: str) -> tuple[str, str]:
     name, equals, value = word.partition("=")
     if not equals or not all(name.split("/")):
-        raise typer.BadParameter(f"{word!r} is not FIELD=VALUE")
+        raise click.UsageError(f"{word!r} is not FIELD=VALUE")
     return name, value

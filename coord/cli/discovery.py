@@ -5,26 +5,25 @@ from __future__ import annotations
 import asyncio
 import secrets
 from dataclasses import replace
-from typing import Annotated
 
-import typer
+import click
 
 from coord._client.address import parse
 from coord.cli import output
-from coord.cli.options import Options, options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 from coord.errors import UsageError
 from coord.server.config.discovery import Discovery
 from coord.server.config.server_config import DEFAULT_CLIENT_URL
 
-app = typer.Typer(help="Let the members of a new cluster find each other.", no_args_is_help=True)
+app = Group(help="Let the members of a new cluster find each other.")
 
 
-@app.command()
-def new(
-    context: typer.Context,
-    size: Annotated[int, typer.Option(min=1, help="Number of members of the new cluster.")] = 3,
-    v3: Annotated[bool, typer.Option("--v3", help="Print a token for --discovery-token instead.")] = False,
-) -> None:
+@app.command(example="coord discovery new --size 3 --v3")
+@click.option("--size", type=click.IntRange(min=1), default=3, help="Number of members of the new cluster.")
+@click.option("--v3", is_flag=True, help="Print a token for --discovery-token instead.")
+@click.pass_obj
+def new(options: Options, size: int, v3: bool) -> None:
     """Create a token and print its URL for --discovery.
 
     The token is stored on the server at --endpoints, by default http://localhost:2379. The new members must be able to
@@ -32,7 +31,7 @@ def new(
     """
     from coord.server.peers.discovery import REGISTRY, SIZE, request_v2
 
-    options, token = options_of(context), secrets.token_hex(16)
+    token = secrets.token_hex(16)
     endpoints = options.endpoints or DEFAULT_CLIENT_URL
     if v3:
         with replace(options, endpoints=endpoints, namespace="").connect() as client:

@@ -2,37 +2,36 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import asdict
-from typing import Annotated
 
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Group
 
-app = typer.Typer(help="Stop sending requests to an instance or a service.", no_args_is_help=True)
+app = Group(help="Stop sending requests to an instance or a service.")
 
-Service = Annotated[str, typer.Argument(help="Name of the service.", show_default=False)]
-Target = Annotated[str | None, typer.Argument(help="Id or address of an instance; the whole service by default.")]
+_service_argument = click.argument("service", help="Name of the service.")
+_target_argument = click.argument(
+    "instance", required=False, help="Id or address of an instance; the whole service by default."
+)
 
 
-@app.command()
-def add(
-    context: typer.Context,
-    service: Service,
-    instance: Target = None,
-    *,
-    reason: Annotated[str, typer.Option(help="An explanation for other operators.", show_default=False)],
-    duration: Annotated[str | None, typer.Option(help="Remove the drain after this time, such as 30m.")] = None,
-) -> None:
+@app.command(example="coord drain add orders 127.0.0.1:8080 --reason upgrade --duration 30m")
+@_service_argument
+@_target_argument
+@click.option("--reason", required=True, help="An explanation for other operators.")
+@click.option("--duration", type=DURATION, help="Remove the drain after this time, such as 30m.")
+@click.pass_obj
+def add(options: Options, service: str, instance: str | None, reason: str, duration: float | None) -> None:
     """Drain an instance or a whole service.
 
     Drains do not apply to the go, traefik and skydns layouts, which other programs read directly.
     """
-    options = options_of(context)
     with options.connect() as client:
-        seconds = float(duration) if duration and duration.isdecimal() else duration
-        drain = client.drains(service).add(instance, reason=reason, duration=seconds)
+        drain = client.drains(service).add(instance, reason=reason, duration=duration)
         addresses = [each.address for each in client.instances(service) if drain.covers(each)]
     if options.json:
         output.as_json({"drain": asdict(drain), "addresses": addresses})
@@ -43,22 +42,23 @@ def add(
         output.problem("coord drain: instances registered with --layout go, traefik or skydns cannot be drained")
 
 
-@app.command()
-def remove(context: typer.Context, service: Service, instance: Target = None) -> None:
-    """Remove a drain. Exit code 1 if there is none."""
-    with options_of(context).connect() as client:
+@app.command(example="coord drain remove orders 127.0.0.1:8080")
+@_service_argument
+@_target_argument
+@click.pass_obj
+def remove(options: Options, service: str, instance: str | None) -> None:
+    """Remove a drain. Exit status 1 if there is none."""
+    with options.connect() as client:
         if not client.drains(service).remove(instance):
             output.problem(f"coord drain: no drain of {instance or 'the whole service'}; see coord drain list")
-            raise typer.Exit(1)
+            sys.exit(1)
 
 
-@app.command("list")
-def list_drains(
-    context: typer.Context,
-    service: Annotated[str, typer.Argument(help="Name of the service; all services by default.")] = "",
-) -> None:
+@app.command("list", example="coord drain list")
+@click.argument("service", default="", help="Name of the service; all services by default.")
+@click.pass_obj
+def list_drains(options: Options, service: str) -> None:
     """List the drains."""
-    options = options_of(context)
     with options.connect() as client:
         services = (service,) if service else client.inventory(locks=False).services
         drains = [drain for name in services for drain in client.drains(name).list()]

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+import sys
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord._core.model import KeyValue
 from coord.cli import output
 from coord.cli.lock import LOST, NOT_ACQUIRED
-from coord.cli.options import Options, options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Command
 from coord.cli.processes import exit_on_signals
 from coord.errors import LeadershipLost, LockTimeout
 
@@ -18,35 +20,27 @@ if TYPE_CHECKING:
     from coord.recipes.election import Leader
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(elect)
-
-
-def elect(
-    context: typer.Context,
-    name: Annotated[str, typer.Argument(help="Name of the election.", show_default=False)],
-    value: Annotated[
-        str | None, typer.Argument(help="Value of the candidate; describes the process by default.")
-    ] = None,
-    listen: Annotated[bool, typer.Option("-l", "--listen", help="Only print each new leader.")] = False,
-    ttl: Annotated[float, typer.Option(help="Seconds until a dead leader is replaced.")] = 10.0,
-    timeout: Annotated[float | None, typer.Option(help="Seconds to wait for leadership; no limit by default.")] = None,
-) -> None:
+@click.command(cls=Command, example="coord elect scheduler host-a")
+@click.argument("name", help="Name of the election.")
+@click.argument("value", required=False, help="Value of the candidate; describes the process by default.")
+@click.option("-l", "--listen", is_flag=True, help="Only print each new leader.")
+@click.option("--ttl", type=DURATION, default="10s", help="Time until a dead leader is replaced.")
+@click.option("--timeout", type=DURATION, help="Time to wait for leadership; no limit by default.")
+@click.pass_obj
+def elect(options: Options, name: str, value: str | None, listen: bool, ttl: float, timeout: float | None) -> None:
     """Campaign in an election and lead until interrupted.
 
-    Prints the key and the value of the leader, like etcdctl elect. Exit code 75: not elected in time. Exit code 76:
+    Prints the key and the value of the leader, like etcdctl elect. Exit status 75: not elected in time. Exit status 76:
     leadership was lost.
     """
     if listen and value is not None:
-        raise typer.BadParameter("--listen takes no value")
-    options = options_of(context)
+        raise click.UsageError("--listen takes no value")
     with exit_on_signals(), options.connect() as client:
         client.get(name)  # fails if there is no server, instead of waiting for leadership forever
         election = client.election(name, ttl=ttl)
         if listen:
             _follow(options, election)
-        raise typer.Exit(_lead(options, election, value, timeout))
+        sys.exit(_lead(options, election, value, timeout))
 
 
 def _follow(options: Options, election: Election) -> None:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord._system import commands
 from coord.cli import processes
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 from coord.errors import CoordError
 from coord.recipes.config.keys import KeyRanges
 from coord.recipes.config.rollout import this_process, visible_texts
@@ -21,32 +23,27 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.cache import KeyCache
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(env)
-
-
-def env(
-    context: typer.Context,
-    prefix: Annotated[str, typer.Argument(help="Prefix of the keys.", show_default=False)],
-    command: Annotated[list[str], typer.Argument(help="Command to run, after --.", show_default=False)],
-    restart: Annotated[bool, typer.Option("--restart", help="Restart the command when a key changes.")] = False,
-) -> None:
+@click.command(cls=Command, example="coord env /app/ -- printenv LEVEL")
+@click.argument("prefix", help="Prefix of the keys.")
+@click.argument("command", nargs=-1, required=True, help="Command to run, after --.")
+@click.option("--restart", is_flag=True, help="Restart the command when a key changes.")
+@click.pass_obj
+def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) -> None:
     """Run a command with keys as environment variables.
 
     With the prefix /app/, the key /app/db/url becomes the variable DB_URL. It replaces an inherited variable of the
     same name.
 
-    The command replaces the coord process: it receives all signals, and its exit code is returned. With --restart,
+    The command replaces the coord process: it receives all signals, and its exit status is returned. With --restart,
     coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
     restarts it.
     """
     keys = KeyRanges(prefix)
-    with options_of(context).connect() as client, client.cache(keys.prefix) as cache:
+    with options.connect() as client, client.cache(keys.prefix) as cache:
         if restart:
-            raise typer.Exit(_run(command, prefix, cache))
+            sys.exit(_run(command, prefix, cache))
         os.environ.update(_variables(prefix, cache))
-    raise typer.Exit(commands.replace_process(command))
+    sys.exit(commands.replace_process(list(command)))
 
 
 def fields(prefix: str, cache: KeyCache) -> dict[str, str]:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
-import typer
+import click
 
 from coord._system.processes import kill_tree
 from coord.errors import CheckFailed
@@ -18,17 +18,17 @@ from coord.errors import CheckFailed
 def health_check(http: str | None, tcp: str | None, command: str | None, timeout: float) -> Callable[[], None] | None:
     """Return the check that the options describe, or None if there is none."""
     if sum(each is not None for each in (http, tcp, command)) > 1:
-        raise typer.BadParameter("give only one of --check-http, --check-tcp and --check-cmd")
+        raise click.UsageError("give only one of --check-http, --check-tcp and --check-cmd")
     if http is not None:
         if not http.startswith(("http://", "https://")):
-            raise typer.BadParameter(f"{http!r} is not an http:// or https:// URL", param_hint="--check-http")
+            raise click.BadParameter(f"{http!r} is not an http:// or https:// URL", param_hint="--check-http")
         return partial(_check_http, http, timeout)
     if tcp is not None:
         with suppress(ValueError):
             address = urlsplit(f"//{tcp}")
             if address.hostname and address.port:
                 return partial(_check_tcp, address.hostname, address.port, timeout)
-        raise typer.BadParameter(f"{tcp!r} is not HOST:PORT", param_hint="--check-tcp")
+        raise click.BadParameter(f"{tcp!r} is not HOST:PORT", param_hint="--check-tcp")
     return None if command is None else partial(_check_command, command, timeout)
 
 

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 
 if TYPE_CHECKING:
     from coord.types import PeriodicJob
 
-app = typer.Typer(help="Inspect, pause and trigger periodic jobs.", no_args_is_help=True)
+app = Group(help="Inspect, pause and trigger periodic jobs.")
 
-Name = Annotated[str, typer.Argument(help="Name of the job.", show_default=False)]
+_name_argument = click.argument("name", help="Name of the job.")
 
 
-@app.command("list")
-def list_jobs(context: typer.Context) -> None:
+@app.command("list", example="coord jobs list")
+@click.pass_obj
+def list_jobs(options: Options) -> None:
     """List the jobs with their last and next runs."""
-    options = options_of(context)
     with options.connect() as client:
         jobs = [client.periodic_job(name).status(1) for name in client.inventory(locks=False).jobs]
     rows = [
@@ -41,12 +43,13 @@ def list_jobs(context: typer.Context) -> None:
     output.records(options.json, "jobs", rows, columns)
 
 
-@app.command()
-def history(
-    context: typer.Context, name: Name, limit: Annotated[int, typer.Option(help="Number of runs to show.")] = 10
-) -> None:
+@app.command(example="coord jobs history cleanup --limit 5")
+@_name_argument
+@click.option("--limit", default=10, help="Number of runs to show.")
+@click.pass_obj
+def history(options: Options, name: str, limit: int) -> None:
     """List the most recent runs, newest first."""
-    with _job(context, name) as job:
+    with _job(options, name) as job:
         runs = job.status(limit).runs
     rows = [
         {
@@ -58,36 +61,42 @@ def history(
         }
         for run in runs
     ]
-    output.records(options_of(context).json, "runs", rows, ("began", "ended", "outcome", "by", "error"))
+    output.records(options.json, "runs", rows, ("began", "ended", "outcome", "by", "error"))
 
 
-@app.command()
-def pause(context: typer.Context, name: Name) -> None:
+@app.command(example="coord jobs pause cleanup")
+@_name_argument
+@click.pass_obj
+def pause(options: Options, name: str) -> None:
     """Suspend the schedule."""
-    with _job(context, name) as job:
+    with _job(options, name) as job:
         job.pause()
 
 
-@app.command()
-def resume(context: typer.Context, name: Name) -> None:
+@app.command(example="coord jobs resume cleanup")
+@_name_argument
+@click.pass_obj
+def resume(options: Options, name: str) -> None:
     """Resume the schedule."""
-    with _job(context, name) as job:
+    with _job(options, name) as job:
         job.resume()
 
 
-@app.command()
-def run(context: typer.Context, name: Name) -> None:
+@app.command(example="coord jobs run cleanup")
+@_name_argument
+@click.pass_obj
+def run(options: Options, name: str) -> None:
     """Request one run now, without waiting for it."""
-    with _job(context, name) as job:
+    with _job(options, name) as job:
         job.run_now()
         if not job.status(1).processes:
             output.problem("coord jobs: no process is running this job; the run starts as soon as one does")
 
 
 @contextmanager
-def _job(context: typer.Context, name: str) -> Iterator[PeriodicJob]:
-    with options_of(context).connect() as client:
+def _job(options: Options, name: str) -> Iterator[PeriodicJob]:
+    with options.connect() as client:
         if name not in client.inventory(locks=False).jobs:
             output.problem(f"coord jobs: no job is named {name!r}; see coord jobs list")
-            raise typer.Exit(1)
+            sys.exit(1)
         yield client.periodic_job(name)

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Annotated, Any
+from typing import Any
 
-import typer
-from typer.core import TyperCommand
+import click
 
 from coord import ops
 from coord._core.model import EventKind, RangeResult, WatchEvent
 from coord._core.ops import span
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 
-Key = Annotated[str, typer.Argument(help="The key.", show_default=False)]
-End = Annotated[str | None, typer.Argument(help="End of the range (exclusive).", show_default=False)]
-Prefix = Annotated[bool, typer.Option("--prefix", help="All keys that begin with KEY.")]
-FromKey = Annotated[bool, typer.Option("--from-key", help="All keys that are greater than or equal to KEY.")]
+_key_argument = click.argument("key", help="The key.")
+_end_argument = click.argument("range_end", required=False, help="End of the range (exclusive).")
+_prefix_option = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+_from_key_option = click.option("--from-key", is_flag=True, help="All keys that are greater than or equal to KEY.")
 
 _ORDERS = {"": ops.Order.NONE, "ASCEND": ops.Order.ASCEND, "DESCEND": ops.Order.DESCEND}
 _TARGETS = {
@@ -34,31 +34,38 @@ MAX_INT64 = (1 << 63) - 1
 """Upper limit for revisions, key counts and lease IDs."""
 
 
-def add(app: typer.Typer) -> None:
-    """Register the commands."""
-    app.command()(get)
-    app.command()(put)
-    app.command("del")(delete)
-    app.command(cls=_Watch)(watch)
-
-
+@click.command(cls=Command, example="coord get /shop/ --prefix")
+@_key_argument
+@_end_argument
+@_prefix_option
+@_from_key_option
+@click.option(
+    "--limit", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="Maximum number of keys, 0 for all."
+)
+@click.option("--rev", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="Revision to read, 0 for the newest.")
+@click.option("--order", default="", help="Sort order: ASCEND or DESCEND.")
+@click.option("--sort-by", default="", help="Sort by KEY, VERSION, CREATE, MODIFY or VALUE.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys.")
+@click.option("--count-only", is_flag=True, help="Print only the number of keys.")
+@click.option("--print-value-only", is_flag=True, help="Print only the values.")
+@click.option("--consistency", default="l", help="l for linearizable or s for serializable.")
+@click.pass_obj
 def get(
-    context: typer.Context,
-    key: Key,
-    range_end: End = None,
-    prefix: Prefix = False,
-    from_key: FromKey = False,
-    limit: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="Maximum number of keys, 0 for all.")] = 0,
-    rev: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="Revision to read, 0 for the newest.")] = 0,
-    order: Annotated[str, typer.Option(help="Sort order: ASCEND or DESCEND.")] = "",
-    sort_by: Annotated[str, typer.Option(help="Sort by KEY, VERSION, CREATE, MODIFY or VALUE.")] = "",
-    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
-    count_only: Annotated[bool, typer.Option("--count-only", help="Print only the number of keys.")] = False,
-    print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print only the values.")] = False,
-    consistency: Annotated[str, typer.Option(help="l for linearizable or s for serializable.")] = "l",
+    options: Options,
+    key: str,
+    range_end: str | None,
+    prefix: bool,
+    from_key: bool,
+    limit: int,
+    rev: int,
+    order: str,
+    sort_by: str,
+    keys_only: bool,
+    count_only: bool,
+    print_value_only: bool,
+    consistency: str,
 ) -> None:
     """Read a key or a range."""
-    options = options_of(context)
     request = ops.Get(
         *span(key, prefix=prefix, from_key=from_key, range_end=range_end),
         limit=limit,
@@ -83,17 +90,18 @@ def get(
                 output.raw(item.value)
 
 
+@click.command(cls=Command, example="coord put /shop/apples 12")
+@_key_argument
+@click.argument("value", required=False, help="The value; read from standard input by default.")
+@click.option("--lease", default="0", help="ID of a lease to attach the key to, in hexadecimal.")
+@click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
+@click.option("--ignore-value", is_flag=True, help="Keep the current value.")
+@click.option("--ignore-lease", is_flag=True, help="Keep the current lease.")
+@click.pass_obj
 def put(
-    context: typer.Context,
-    key: Key,
-    value: Annotated[str | None, typer.Argument(help="The value; read from standard input by default.")] = None,
-    lease: Annotated[str, typer.Option(help="ID of a lease to attach the key to, in hexadecimal.")] = "0",
-    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Print the previous key and value.")] = False,
-    ignore_value: Annotated[bool, typer.Option("--ignore-value", help="Keep the current value.")] = False,
-    ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the current lease.")] = False,
+    options: Options, key: str, value: str | None, lease: str, prev_kv: bool, ignore_value: bool, ignore_lease: bool
 ) -> None:
     """Write a key."""
-    options = options_of(context)
     data = b"" if ignore_value else (_read_stdin() if value is None else os.fsencode(value))
     request = ops.Put(span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
     with options.connect() as client:
@@ -109,19 +117,18 @@ def put(
         output.pair(result.previous)
 
 
-def delete(
-    context: typer.Context,
-    key: Key,
-    range_end: End = None,
-    prefix: Prefix = False,
-    from_key: FromKey = False,
-    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Print the deleted keys.")] = False,
-) -> None:
+@click.command("del", cls=Command, example="coord del /shop/ --prefix")
+@_key_argument
+@_end_argument
+@_prefix_option
+@_from_key_option
+@click.option("--prev-kv", is_flag=True, help="Print the deleted keys.")
+@click.pass_obj
+def delete(options: Options, key: str, range_end: str | None, prefix: bool, from_key: bool, prev_kv: bool) -> None:
     """Delete a key or a range.
 
     Prints the number of deleted keys.
     """
-    options = options_of(context)
     with options.connect() as client:
         result = client.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=prev_kv)
     if options.json:
@@ -135,7 +142,7 @@ def delete(
         output.pair(item)
 
 
-class _Watch(TyperCommand):
+class _Watch(Command):
     """Rejects ``coord watch KEY -- COMMAND``, which etcdctl accepts.
 
     Otherwise the command would silently be interpreted as the end of a range.
@@ -145,25 +152,26 @@ class _Watch(TyperCommand):
         before = args[: args.index("--")] if "--" in args else []
         rest = super().parse_args(ctx, args)
         if ctx.params.get("key") in before:
-            raise typer.BadParameter(
+            raise click.UsageError(
                 "coord watch does not run commands; read its output instead, with -w json in scripts"
             )
         return rest
 
 
-def watch(
-    context: typer.Context,
-    key: Key,
-    range_end: End = None,
-    prefix: Prefix = False,
-    rev: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="First revision, 0 for new changes only.")] = 0,
-    prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Print the previous key and value.")] = False,
-) -> None:
+@click.command(cls=_Watch, example="coord watch /shop/ --prefix --rev 1")
+@_key_argument
+@_end_argument
+@_prefix_option
+@click.option(
+    "--rev", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="First revision, 0 for new changes only."
+)
+@click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
+@click.pass_obj
+def watch(options: Options, key: str, range_end: str | None, prefix: bool, rev: int, prev_kv: bool) -> None:
     """Print the changes of a key or a range until interrupted.
 
     Resumes after server restarts.
     """
-    options = options_of(context)
     with (
         options.connect() as client,
         client.watch(key, prefix=prefix, range_end=range_end, from_revision=rev, previous=prev_kv) as changes,
@@ -208,7 +216,7 @@ def _choice(choices: dict[str, Any], word: str, option: str) -> Any:
     value = choices.get(word.upper(), choices.get(word))
     if value is None:
         names = ", ".join(name for name in choices if name)
-        raise typer.BadParameter(f"{word!r} is not one of {names}", param_hint=option)
+        raise click.BadParameter(f"{word!r} is not one of {names}", param_hint=option)
     return value
 
 
@@ -218,5 +226,5 @@ def _lease(word: str) -> int:
     except ValueError:
         number = -1
     if not 0 <= number <= MAX_INT64:
-        raise typer.BadParameter(f"{word!r} is not a lease id in hexadecimal", param_hint="--lease")
+        raise click.BadParameter(f"{word!r} is not a lease id in hexadecimal", param_hint="--lease")
     return number

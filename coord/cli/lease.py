@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 
-app = typer.Typer(help="List and revoke leases.", no_args_is_help=True)
+app = Group(help="List and revoke leases.")
 
 
-@app.command("list")
-def list_leases(context: typer.Context) -> None:
+@app.command("list", example="coord lease list")
+@click.pass_obj
+def list_leases(options: Options) -> None:
     """List all leases with their remaining time and their keys."""
-    options = options_of(context)
     with options.connect() as client:
         leases = [client.lease.time_to_live(each, keys=True) for each in sorted(client.lease.list())]
     rows = [
@@ -29,13 +28,15 @@ def list_leases(context: typer.Context) -> None:
         output.table(("ID", "REMAINING", "KEYS"), ((name, f"{left}s", " ".join(keys)) for name, left, keys in rows))
 
 
-@app.command()
-def revoke(context: typer.Context, lease: Annotated[str, typer.Argument(help="ID of the lease, in hex.")]) -> None:
+@app.command(example="coord lease revoke 694d77aa9e38260f")
+@click.argument("lease", help="ID of the lease, in hex.")
+@click.pass_obj
+def revoke(options: Options, lease: str) -> None:
     """Revoke a lease. This breaks its locks; their holder keeps running until it detects the loss."""
     try:
         number = int(lease, 16)
     except ValueError:
-        raise typer.BadParameter(f"{lease!r} is not a hexadecimal number") from None
-    with options_of(context).connect() as client:
+        raise click.UsageError(f"{lease!r} is not a hexadecimal number") from None
+    with options.connect() as client:
         client.lease.revoke(number)
     output.line(f"lease {number:x} revoked")

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import sys
 import time
 
-import typer
+import click
 
 from coord._client.local_server import LocalServer
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Group
 
-app = typer.Typer(help="Show or stop the local server of this user.", no_args_is_help=True)
+app = Group(help="Show or stop the local server of this user.")
 
 
-@app.command()
-def status(context: typer.Context) -> None:
-    """Show the state of the local server without starting it. Exit code 1 if it is not running."""
+@app.command(example="coord local status")
+@click.pass_obj
+def status(options: Options) -> None:
+    """Show the state of the local server without starting it. Exit status 1 if it is not running."""
     state = LocalServer().status()
-    if options_of(context).json:
+    if options.json:
         output.as_json(
             {
                 "directory": str(state.directory),
@@ -34,10 +37,11 @@ def status(context: typer.Context) -> None:
             output.line(f"process    {state.pid}")
             output.line(f"version    {state.version}")
             output.line(f"since      {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(state.started))}")
-    raise typer.Exit(0 if state.running else 1)
+    sys.exit(0 if state.running else 1)
 
 
-@app.command()
-def stop(timeout: float = typer.Option(10.0, help="Seconds to wait until it has stopped.")) -> None:
+@app.command(example="coord local stop")
+@click.option("--timeout", type=DURATION, default="10s", help="Time to wait until it has stopped.")
+def stop(timeout: float) -> None:
     """Stop the local server. Its data is kept, and it restarts on the next use."""
     output.line("stopped" if LocalServer().stop(timeout) else "not running")

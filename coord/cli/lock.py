@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord._system.processes import KILL
 from coord.cli import output, processes
-from coord.cli.options import Options, options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Command
 from coord.errors import LockLost, LockTimeout
 
 if TYPE_CHECKING:
     from coord.recipes._blocking._base.guard import Guard
-
-WITH_VALUE = frozenset(("--ttl", "--timeout"))
-OPTIONS = WITH_VALUE | {"--no-wait", "-h", "--help"}
-"""The options of `coord lock`. `coord.cli.main.reorder` also accepts them after the name."""
 
 NOT_ACQUIRED = 75  # EX_TEMPFAIL: try again later
 LOST = 76
@@ -31,36 +29,37 @@ _KILL_SHARE = 0.1
 """It receives SIGKILL when this fraction remains."""
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})(lock)
-
-
+@click.command(
+    cls=Command,
+    example="coord lock nightly --timeout 30s -- echo locked",
+    context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
+)
+@click.argument("name", help="Name of the lock.")
+@click.argument("command", nargs=-1, help="Command to run while the lock is held.")
+@click.option("--ttl", type=DURATION, default="10s", help="Time until a dead holder's lock is released.")
+@click.option("--timeout", type=DURATION, help="Time to wait for the lock; no limit by default.")
+@click.option("--no-wait", is_flag=True, help="Same as --timeout 0.")
+@click.pass_obj
 def lock(
-    context: typer.Context,
-    name: Annotated[str, typer.Argument(help="Name of the lock.", show_default=False)],
-    command: Annotated[list[str] | None, typer.Argument(help="Command to run while the lock is held.")] = None,
-    ttl: Annotated[float, typer.Option(help="Seconds until a dead holder's lock is released.")] = 10.0,
-    timeout: Annotated[float | None, typer.Option(help="Seconds to wait for the lock; no limit by default.")] = None,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Same as --timeout 0.")] = False,
+    options: Options, name: str, command: tuple[str, ...], ttl: float, timeout: float | None, no_wait: bool
 ) -> None:
     """Hold a lock while a command runs.
 
     Without a command, the lock is held until coord is interrupted. The command receives the key in ETCD_LOCK_KEY and
-    the fencing token in ETCD_LOCK_REV. Its exit code is returned.
+    the fencing token in ETCD_LOCK_REV. Its exit status is returned.
 
     Signals are forwarded to the command and all its child processes. If the lock cannot be renewed, they receive
     SIGTERM, and then SIGKILL before another client can acquire the lock. They are also killed if coord dies.
 
-    Exit code 75: the lock was not acquired in time. Exit code 76: it was lost.
+    Exit status 75: the lock was not acquired in time. Exit status 76: it was lost.
     """
-    words = list(command or [])
+    words = list(command)
     if words[:1] == ["--"]:
         words.pop(0)
     elif words and words[0].startswith("-"):
-        raise typer.BadParameter(f"no such option: {words[0]}; if it belongs to a command, write -- before the command")
+        raise click.UsageError(f"no such option: {words[0]}; if it belongs to a command, write -- before the command")
     with processes.exit_on_signals():
-        raise typer.Exit(_locked(options_of(context), name, words, ttl, 0 if no_wait else timeout))
+        sys.exit(_locked(options, name, words, ttl, 0 if no_wait else timeout))
 
 
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:

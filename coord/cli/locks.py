@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 
 if TYPE_CHECKING:
     from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph, LockState, LockWait
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(locks)
-
-
-def locks(
-    context: typer.Context,
-    prefix: Annotated[str, typer.Argument(help="Prefix of the names; all locks by default.")] = "",
-) -> None:
+@click.command(cls=Command, example="coord locks")
+@click.argument("prefix", default="", help="Prefix of the names; all locks by default.")
+@click.pass_obj
+def locks(options: Options, prefix: str) -> None:
     """List the holders and waiters of locks, and deadlocks."""
-    options = options_of(context)
     with options.connect() as client:
         graph = client.lock_graph(prefix)
     if options.json:
@@ -33,7 +28,7 @@ def locks(
     rows = [_row(lock, each) for lock in graph.locks for each in lock.contenders]
     output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since"))
     for cycle in graph.cycles():
-        output.line(output.printable(f"deadlock: {'; '.join(map(str, cycle))}"))
+        output.line(f"deadlock: {'; '.join(map(str, cycle))}")
 
 
 def _row(lock: LockState, each: Contender) -> dict[str, Any]:

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord import ops
 from coord._client.settings import Credentials
@@ -19,7 +19,8 @@ from coord._core.model import EventKind
 from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.kv import MAX_INT64
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 from coord.errors import Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
 
 if TYPE_CHECKING:
@@ -31,24 +32,36 @@ MOST_BYTES = 1_500_000
 """Size limit per transaction. etcd's default limit is 1.5 MiB."""
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(mirror)
-
-
+@click.command(cls=Command, example="coord mirror http://127.0.0.1:2379 --prefix /app/ --dest-prefix /copy/")
+@click.argument("destination", help="URL of the other cluster.")
+@click.option("--prefix", default="", help="Copy only keys with this prefix.")
+@click.option("--dest-prefix", default="", help="Prefix at the destination; the same by default.")
+@click.option("--no-dest-prefix", is_flag=True, help="Remove the prefix.")
+@click.option(
+    "--rev", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="First revision to copy; 0 for all keys."
+)
+@click.option(
+    "--max-txn-ops", type=click.IntRange(min=2), default=128, help="Maximum operations per destination transaction."
+)
+@click.option("--dest-user", help="User at the destination, as NAME or NAME:PASSWORD.")
+@click.option("--dest-password", help="Password of that user.")
+@click.option("--dest-cacert", help="CA certificates of the destination (PEM file).")
+@click.option("--dest-cert", help="Client certificate for the destination (PEM file).")
+@click.option("--dest-key", help="Key of that certificate (PEM file).")
+@click.pass_obj
 def mirror(
-    context: typer.Context,
-    destination: Annotated[str, typer.Argument(help="URL of the other cluster.", show_default=False)],
-    prefix: Annotated[str, typer.Option(help="Copy only keys with this prefix.")] = "",
-    dest_prefix: Annotated[str, typer.Option(help="Prefix at the destination; the same by default.")] = "",
-    no_dest_prefix: Annotated[bool, typer.Option("--no-dest-prefix", help="Remove the prefix.")] = False,
-    rev: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="First revision to copy; 0 for all keys.")] = 0,
-    max_txn_ops: Annotated[int, typer.Option(min=2, help="Maximum operations per destination transaction.")] = 128,
-    dest_user: Annotated[str | None, typer.Option(help="User at the destination, as NAME or NAME:PASSWORD.")] = None,
-    dest_password: Annotated[str | None, typer.Option(help="Password of that user.")] = None,
-    dest_cacert: Annotated[str | None, typer.Option(help="CA certificates of the destination (PEM file).")] = None,
-    dest_cert: Annotated[str | None, typer.Option(help="Client certificate for the destination (PEM file).")] = None,
-    dest_key: Annotated[str | None, typer.Option(help="Key of that certificate (PEM file).")] = None,
+    options: Options,
+    destination: str,
+    prefix: str,
+    dest_prefix: str,
+    no_dest_prefix: bool,
+    rev: int,
+    max_txn_ops: int,
+    dest_user: str | None,
+    dest_password: str | None,
+    dest_cacert: str | None,
+    dest_cert: str | None,
+    dest_key: str | None,
 ) -> None:
     """Copy keys to another cluster and keep them in sync.
 
@@ -56,8 +69,7 @@ def mirror(
     source.
     """
     if dest_prefix and no_dest_prefix:
-        raise typer.BadParameter("--dest-prefix and --no-dest-prefix are mutually exclusive")
-    options = options_of(context)
+        raise click.UsageError("--dest-prefix and --no-dest-prefix are mutually exclusive")
     credentials = Credentials(dest_user, dest_password, dest_cacert, dest_cert, dest_key)
     other = replace(options, endpoints=destination, namespace="", credentials=credentials)
     target = "" if no_dest_prefix else dest_prefix or prefix

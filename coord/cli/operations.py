@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import asdict
 
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 
 KINDS = ("locks", "elections", "services", "queues", "jobs", "configs")
 WARNINGS_ONLY = 3
 
 
-def add(app: typer.Typer) -> None:
-    """Register the commands."""
-    app.command("list")(list_objects)
-    app.command()(doctor)
-
-
-def list_objects(context: typer.Context) -> None:
+@click.command("list", cls=Command, example="coord list")
+@click.pass_obj
+def list_objects(options: Options) -> None:
     """List locks, services, queues and other objects."""
-    options = options_of(context)
     with options.connect() as client:
         inventory = client.inventory()
     names = {kind: getattr(inventory, kind) for kind in KINDS}
@@ -33,12 +30,13 @@ def list_objects(context: typer.Context) -> None:
         output.problem("coord list: the store is too large to find all locks and elections; use coord locks PREFIX")
 
 
-def doctor(context: typer.Context) -> None:
+@click.command(cls=Command, example="coord doctor")
+@click.pass_obj
+def doctor(options: Options) -> None:
     """Find problems and suggest fixes.
 
-    The exit code is 1 if there are errors, 3 if there are only warnings, and otherwise 0.
+    The exit status is 1 if there are errors, 3 if there are only warnings, and otherwise 0.
     """
-    options = options_of(context)
     with options.connect() as client:
         findings = client.doctor(timeout=options.timeout)
     if options.json:
@@ -48,7 +46,7 @@ def doctor(context: typer.Context) -> None:
     else:
         for finding in findings:
             subject = f"{finding.kind} {finding.name}".strip()
-            output.line(output.printable(f"{finding.severity}: {subject}: {finding.message}"))
-            output.line(output.printable(f"  {finding.advice}"))
+            output.line(f"{finding.severity}: {subject}: {finding.message}")
+            output.line(f"  {finding.advice}")
     severities = {finding.severity for finding in findings}
-    raise typer.Exit(1 if "error" in severities else WARNINGS_ONLY if "warning" in severities else 0)
+    sys.exit(1 if "error" in severities else WARNINGS_ONLY if "warning" in severities else 0)

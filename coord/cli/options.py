@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import enum
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
-
-import typer
 
 from coord._client.settings import Credentials
 
@@ -33,27 +30,15 @@ SKIP_VERIFY = "--insecure-skip-tls-verify"
 """The only global option without a value."""
 
 
-class Format(enum.Enum):
-    """Output format."""
-
-    SIMPLE = "simple"
-    JSON = "json"
-
-
 @dataclass(frozen=True, slots=True)
 class Options:
     """The values of the global options."""
 
     endpoints: str | None
-    output: Format
+    json: bool
     namespace: str
     timeout: float
     credentials: Credentials
-
-    @property
-    def json(self) -> bool:
-        """Whether to print JSON."""
-        return self.output is Format.JSON
 
     def connect(self) -> Client:
         """Create a client with these options.
@@ -68,15 +53,3 @@ class Options:
         return coord.connect(
             endpoints, namespace=self.namespace, timeout=self.timeout, user=user, password=password, tls=tls
         )
-
-
-def options_of(context: typer.Context) -> Options:
-    """Return the global options of the running command.
-
-    Raises:
-        RuntimeError: If the command was not started through `coord.cli.main`.
-    """
-    options = context.find_object(Options)
-    if options is None:
-        raise RuntimeError("the command was not started through coord.cli.main")
-    return options

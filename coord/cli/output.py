@@ -1,4 +1,7 @@
-"""Prints results as text, or with ``-w json`` as the JSON of etcdctl."""
+"""Prints results as text, or with ``-w json`` as the JSON of etcdctl.
+
+Stored names and values are untrusted, so `line`, `problem` and `table` escape control characters.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,6 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
 
@@ -19,14 +19,19 @@ MAX_CELL = 120
 
 
 def line(text: str) -> None:
-    """Print a line to standard output and flush it, since the reader of a pipe may be waiting for it."""
+    """Print a line to standard output, with control characters escaped."""
+    verbatim(printable(text))
+
+
+def verbatim(text: str) -> None:
+    """Print a line unchanged and flush it, since the reader of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
 def problem(text: str) -> None:
-    """Print a line to standard error."""
-    sys.stderr.write(text + "\n")
+    """Print a message to standard error, with control characters other than newlines escaped."""
+    sys.stderr.write("".join(printable(each) + "\n" for each in text.split("\n")))
     sys.stderr.flush()
 
 
@@ -50,18 +55,21 @@ def raw(data: bytes) -> None:
 
 def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
     """Print a table. Lines are never wrapped or truncated, so that tools like grep work on them."""
+    from rich.console import Console
+    from rich.table import Table
+
     grid = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for column in columns:
         grid.add_column(column, no_wrap=True)
     for row in rows:
-        grid.add_row(*row)
+        grid.add_row(*map(printable, row))
     console = Console(highlight=False, markup=False, emoji=False)
     needed = console.measure(grid, options=console.options.update(max_width=10_000)).maximum
     console.width = max(console.width, needed)
     with console.capture() as shown:
         console.print(grid, soft_wrap=True)
     for text in shown.get().splitlines():
-        line(text.rstrip())  # rich pads the last column
+        verbatim(text.rstrip())  # rich pads the last column
 
 
 def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:
@@ -78,7 +86,7 @@ def _cell(value: object) -> str:
     if isinstance(value, float):
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(value)) if 0 < value < 2**33 else ""
     text = "" if value is None else str(value)
-    return printable(text if len(text) <= MAX_CELL else text[: MAX_CELL - 3] + "...")
+    return text if len(text) <= MAX_CELL else text[: MAX_CELL - 3] + "..."
 
 
 def printable(text: str) -> str:
@@ -88,7 +96,7 @@ def printable(text: str) -> str:
 
 def as_json(document: dict[str, Any]) -> None:
     """Print a JSON document on one line, like etcdctl."""
-    line(json.dumps(document, separators=(",", ":")))
+    verbatim(json.dumps(document, separators=(",", ":")))
 
 
 def b64(data: bytes) -> str:

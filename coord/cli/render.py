@@ -5,21 +5,23 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-import typer
+import click
 
 from coord._core.waiting import Mailbox
 from coord._system import commands, files
 from coord._system.processes import HANGUP
 from coord.cli import output, processes
 from coord.cli.env import fields
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Command
 from coord.errors import CoordError, UsageError
 from coord.recipes.config.keys import KeyRanges
 
@@ -34,23 +36,17 @@ RETRY_SECONDS = 10.0
 """After a failure, the update is retried at the next change or after this delay."""
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(render)
-
-
+@click.command(cls=Command, example="coord render proxy.conf.j2 proxy.conf --once")
+@click.argument(
+    "files", nargs=-1, required=True, metavar="TEMPLATE TARGET", help="Template and file to write. Can be repeated."
+)
+@click.option("--check", help="Command that checks a new file, whose path is {}.")
+@click.option("--reload", help="Command to run after files were replaced.")
+@click.option("--pause", type=DURATION, default="1s", help="Time to batch changes after an update.")
+@click.option("--once", is_flag=True, help="Write the files once, and exit.")
+@click.pass_obj
 def render(
-    context: typer.Context,
-    files: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="TEMPLATE TARGET", help="Template and file to write. Can be repeated.", show_default=False
-        ),
-    ],
-    check: Annotated[str | None, typer.Option(help="Command that checks a new file, whose path is {}.")] = None,
-    reload: Annotated[str | None, typer.Option(help="Command to run after files were replaced.")] = None,
-    pause: Annotated[float, typer.Option(min=0, help="Seconds to batch changes after an update.")] = 1.0,
-    once: Annotated[bool, typer.Option("--once", help="Write the files once, and exit.")] = False,
+    options: Options, files: tuple[str, ...], check: str | None, reload: str | None, pause: float, once: bool
 ) -> None:
     """Generate files from templates and keep them up to date.
 
@@ -61,9 +57,9 @@ def render(
     unchanged and coord retries. If a service has no instances, the files keep its last known ones.
     """
     if check is not None and "{}" not in check:
-        raise typer.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
+        raise click.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
     if len(files) % 2:
-        raise typer.BadParameter(f"there is no target for {files[-1]!r}")
+        raise click.UsageError(f"there is no target for {files[-1]!r}")
     changed, ended = Mailbox(), Mailbox()
 
     def end(*_: object) -> None:
@@ -73,7 +69,7 @@ def render(
 
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), end),
-        options_of(context).connect() as client,
+        options.connect() as client,
     ):
         store = Store(client, changed.post)
         pairs = zip(files[::2], files[1::2], strict=True)
@@ -81,7 +77,7 @@ def render(
         while True:
             updated = _update(store, targets)
             if once:
-                raise typer.Exit(0 if updated else 1)
+                sys.exit(0 if updated else 1)
             if ended.wait(pause):
                 return
             changed.wait(None if updated else RETRY_SECONDS)

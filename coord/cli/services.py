@@ -3,56 +3,68 @@
 from __future__ import annotations
 
 import signal
-from typing import Annotated, Any
+import sys
+from typing import Any, get_args
 
-import typer
+import click
 
 from coord._core.waiting import Mailbox
 from coord._system.processes import HANGUP
 from coord.cli import output, processes
 from coord.cli.health_checks import health_check
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Command
 from coord.recipes.registry.layouts import Layout
 
 
-def add(app: typer.Typer) -> None:
-    """Register the commands."""
-    app.command()(register)
-    app.command()(services)
-
-
+@click.command(cls=Command, example="coord register orders 127.0.0.1:8080 --zone a -- echo registered")
+@click.argument("service", help="Name of the service.")
+@click.argument("address", help="Address of the instance.")
+@click.argument("command", nargs=-1, help="Command to run while it is registered, after --.")
+@click.option("--meta", multiple=True, help="Metadata as NAME=VALUE. Can be repeated.")
+@click.option(
+    "--weight", type=click.IntRange(min=0), default=1, help="Relative share of the requests for this instance."
+)
+@click.option("--zone", default="", help="Zone of the instance.")
+@click.option("--ttl", type=DURATION, default="10s", help="Time until the registration is removed if coord dies.")
+@click.option("--drain", type=DURATION, default=0.0, help="Time from deregistration to the SIGTERM for the command.")
+@click.option(
+    "--layout",
+    type=click.Choice(get_args(Layout)),
+    default="coord",
+    help="Program that reads the registration: Go, Traefik, CoreDNS.",
+)
+@click.option("--check-http", help="Healthy while this URL returns a status below 400.")
+@click.option("--check-tcp", help="Healthy while HOST:PORT accepts connections.")
+@click.option("--check-cmd", help="Healthy while this shell command exits with 0.")
+@click.option("--check-every", type=DURATION, default="10s", help="Time between two checks.")
+@click.option("--check-timeout", type=DURATION, default="5s", help="Timeout of a check, up to --check-every.")
+@click.option("--check-failures", default=3, help="Consecutive failures that make it unhealthy.")
+@click.pass_obj
 def register(
-    context: typer.Context,
-    service: Annotated[str, typer.Argument(help="Name of the service.", show_default=False)],
-    address: Annotated[str, typer.Argument(help="Address of the instance.", show_default=False)],
-    command: Annotated[
-        list[str] | None,
-        typer.Argument(help="Command to run while it is registered, after --.", show_default=False),
-    ] = None,
-    meta: Annotated[list[str] | None, typer.Option(help="Metadata as NAME=VALUE. Can be repeated.")] = None,
-    weight: Annotated[int, typer.Option(min=0, help="Relative share of the requests for this instance.")] = 1,
-    zone: Annotated[str, typer.Option(help="Zone of the instance.")] = "",
-    ttl: Annotated[float, typer.Option(help="Seconds until the registration is removed if coord dies.")] = 10.0,
-    drain: Annotated[
-        float, typer.Option(min=0, help="Seconds from deregistration to the SIGTERM for the command.")
-    ] = 0.0,
-    layout: Annotated[
-        Layout, typer.Option(help="Program that reads the registration: Go, Traefik, CoreDNS.")
-    ] = "coord",
-    check_http: Annotated[str | None, typer.Option(help="Healthy while this URL returns a status below 400.")] = None,
-    check_tcp: Annotated[str | None, typer.Option(help="Healthy while HOST:PORT accepts connections.")] = None,
-    check_cmd: Annotated[str | None, typer.Option(help="Healthy while this shell command exits with 0.")] = None,
-    check_every: Annotated[float, typer.Option(help="Seconds between two checks.")] = 10.0,
-    check_timeout: Annotated[float, typer.Option(help="Seconds a check may take, up to --check-every.")] = 5.0,
-    check_failures: Annotated[int, typer.Option(help="Consecutive failures that make it unhealthy.")] = 3,
+    options: Options,
+    service: str,
+    address: str,
+    command: tuple[str, ...],
+    meta: tuple[str, ...],
+    weight: int,
+    zone: str,
+    ttl: float,
+    drain: float,
+    layout: Layout,
+    check_http: str | None,
+    check_tcp: str | None,
+    check_cmd: str | None,
+    check_every: float,
+    check_timeout: float,
+    check_failures: int,
 ) -> None:
     """Register an instance of a service.
 
-    It stays registered until coord is interrupted or the given command exits, in which case the command's exit code is
-    returned. On SIGTERM, the instance is deregistered before the command receives the signal.
+    It stays registered until coord is interrupted or the given command exits, in which case the command's exit status
+    is returned. On SIGTERM, the instance is deregistered before the command receives the signal.
     """
-    metadata = dict(_pair(word) for word in meta or [])
-    options = options_of(context)
+    metadata = dict(_pair(word) for word in meta)
     check_timeout = min(check_timeout, check_every)
     check = health_check(check_http, check_tcp, check_cmd, check_timeout)
     ended = Mailbox()
@@ -82,16 +94,15 @@ def register(
                 registration.close()
                 Mailbox().wait(drain)  # gives clients and proxies time to notice
 
-            raise typer.Exit(processes.run(command, before_sigterm=leave))
+            sys.exit(processes.run(command, before_sigterm=leave))
 
 
-def services(
-    context: typer.Context,
-    service: Annotated[str, typer.Argument(help="Name of the service; all services by default.")] = "",
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep running and print every change.")] = False,
-) -> None:
+@click.command(cls=Command, example="coord services orders")
+@click.argument("service", default="", help="Name of the service; all services by default.")
+@click.option("--follow", "-f", is_flag=True, help="Keep running and print every change.")
+@click.pass_obj
+def services(options: Options, service: str, follow: bool) -> None:
     """List the registered instances."""
-    options = options_of(context)
     with options.connect() as client:
         if follow:
             with client.discover(service) as view:  # fails if there is no server, instead of waiting for it
@@ -143,5 +154,5 @@ def _document(instance: Any) -> dict[str, Any]:
 def _pair(word: str) -> tuple[str, str]:
     name, equals, value = word.partition("=")
     if not equals or not name:
-        raise typer.BadParameter(f"{word!r} is not NAME=VALUE", param_hint="--meta")
+        raise click.BadParameter(f"{word!r} is not NAME=VALUE", param_hint="--meta")
     return name, value

@@ -3,64 +3,77 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
 
-import typer
+import click
 
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 from coord.server.config.server_config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
 
-app = typer.Typer(help="Save and restore the data of a cluster.", no_args_is_help=True)
+app = Group(help="Save and restore the data of a cluster.")
 
 _BUMP_MAX = 1 << 62  # revisions have 63 bits and need room to grow afterwards
 
-File = Annotated[Path, typer.Argument(help="File of the snapshot.", show_default=False)]
-SkipHashCheck = Annotated[
-    bool, typer.Option("--skip-hash-check", help="Also accept a copy of etcd's database file, which has no hash.")
-]
+_file_argument = click.argument("file", type=click.Path(path_type=Path), help="File of the snapshot.")
+_skip_hash_check_option = click.option(
+    "--skip-hash-check", is_flag=True, help="Also accept a copy of etcd's database file, which has no hash."
+)
 
 
-@app.command()
-def save(context: typer.Context, file: File) -> None:
+@app.command(example="coord snapshot save backup.db")
+@_file_argument
+@click.pass_obj
+def save(options: Options, file: Path) -> None:
     """Save a snapshot of one member, of coord or of etcd."""
-    with options_of(context).connect() as client:
+    with options.connect() as client:
         client.maintenance.snapshot(file)
     output.line(f"Snapshot saved at {file}")
 
 
-@app.command()
-def status(context: typer.Context, file: File, skip_hash_check: SkipHashCheck = False) -> None:
+@app.command(example="coord snapshot status backup.db")
+@_file_argument
+@_skip_hash_check_option
+@click.pass_obj
+def status(options: Options, file: Path, skip_hash_check: bool) -> None:
     """Check a snapshot and print its hash, revision, number of keys, size and version."""
     from coord.server.snapshot import backup_file as snapshots
 
     with snapshots.open_backup(file, check_hash=not skip_hash_check) as database:
         found = snapshots.read_status(database)
-    if options_of(context).json:
+    if options.json:
         shown = {"hash": found.hash, "revision": found.revision, "totalKey": found.keys, "totalSize": found.size}
         output.as_json({**shown, "version": found.version})
     else:
         output.line(f"{found.hash:x}, {found.revision}, {found.keys}, {found.size / 1e6:.1f} MB, {found.version}")
 
 
-@app.command()
+@app.command(example="coord snapshot restore backup.db --data-dir restored")
+@_file_argument
+@click.option("--data-dir", default="", help="New data directory; by default NAME.etcd.")
+@click.option("--wal-dir", default="", help="New directory of the log; by default in the data directory.")
+@click.option("--name", default=DEFAULT_NAME, help="Name of this member.")
+@click.option(
+    "--initial-cluster", default="", help="Members of the new cluster as NAME=URL,…; by default only this one."
+)
+@click.option("--initial-cluster-token", default="etcd-cluster", help="Distinguishes clusters with the same URLs.")
+@click.option("--initial-advertise-peer-urls", default=DEFAULT_PEER_URL, help="Peer URLs of this member.")
+@_skip_hash_check_option
+@click.option(
+    "--bump-revision", type=click.IntRange(min=0, max=_BUMP_MAX), default=0, help="Number to add to the revision."
+)
+@click.option("--mark-compacted", is_flag=True, help="Compact all revisions; use with --bump-revision.")
 def restore(
-    file: File,
-    data_dir: Annotated[str, typer.Option(help="New data directory; by default NAME.etcd.")] = "",
-    wal_dir: Annotated[str, typer.Option(help="New directory of the log; by default in the data directory.")] = "",
-    name: Annotated[str, typer.Option(help="Name of this member.")] = DEFAULT_NAME,
-    initial_cluster: Annotated[
-        str, typer.Option(help="Members of the new cluster as NAME=URL,…; by default only this one.")
-    ] = "",
-    initial_cluster_token: Annotated[
-        str, typer.Option(help="Distinguishes clusters with the same URLs.")
-    ] = "etcd-cluster",
-    initial_advertise_peer_urls: Annotated[str, typer.Option(help="Peer URLs of this member.")] = DEFAULT_PEER_URL,
-    skip_hash_check: SkipHashCheck = False,
-    bump_revision: Annotated[int, typer.Option(min=0, max=_BUMP_MAX, help="Number to add to the revision.")] = 0,
-    mark_compacted: Annotated[
-        bool, typer.Option("--mark-compacted", help="Compact all revisions; use with --bump-revision.")
-    ] = False,
+    file: Path,
+    data_dir: str,
+    wal_dir: str,
+    name: str,
+    initial_cluster: str,
+    initial_cluster_token: str,
+    initial_advertise_peer_urls: str,
+    skip_hash_check: bool,
+    bump_revision: int,
+    mark_compacted: bool,
 ) -> None:
     """Create the data directory for a member of a new cluster from a snapshot.
 
@@ -69,7 +82,7 @@ def restore(
     from coord.server.snapshot.restore import restore
 
     if bool(bump_revision) != mark_compacted:
-        raise typer.BadParameter("--mark-compacted required if --bump-revision > 0")
+        raise click.UsageError("--mark-compacted required if --bump-revision > 0")
     config = ServerConfig(
         name=name,
         data_dir=data_dir,

@@ -3,30 +3,25 @@
 from __future__ import annotations
 
 import platform
+import sys
 from importlib import metadata
-from typing import Annotated, Any
+from typing import Any
 
-import typer
+import click
 
 from coord._core.model import ServerStatus
 from coord.cli import output
 from coord.cli.cluster import NO_LEADER
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 from coord.errors import CoordError
 
 
-def add(app: typer.Typer) -> None:
-    """Register the commands."""
-    app.command()(status)
-    app.command()(version)
-
-
-def status(
-    context: typer.Context,
-    cluster: Annotated[bool, typer.Option("--cluster", help="Show all members of the cluster.")] = False,
-) -> None:
-    """Show the status of each endpoint. Exit code 1 if one is unreachable or has an alarm."""
-    options = options_of(context)
+@click.command(cls=Command, example="coord status --cluster")
+@click.option("--cluster", is_flag=True, help="Show all members of the cluster.")
+@click.pass_obj
+def status(options: Options, cluster: bool) -> None:
+    """Show the status of each endpoint. Exit status 1 if one is unreachable or has an alarm."""
     answers: list[tuple[str, ServerStatus | CoordError]] = []
     with options.connect() as client:
         asked = [url for member in client.members() for url in member.client_urls] if cluster else client.endpoints
@@ -45,14 +40,16 @@ def status(
     if any(isinstance(answer, ServerStatus) and not answer.leader for _, answer in answers):
         output.problem(NO_LEADER)
     healthy = all(isinstance(answer, ServerStatus) and not answer.errors for _, answer in answers)
-    raise typer.Exit(0 if healthy else 1)
+    sys.exit(0 if healthy else 1)
 
 
-def version(context: typer.Context) -> None:
+@click.command(cls=Command, example="coord version")
+@click.pass_obj
+def version(options: Options) -> None:
     """Print the versions of coord and of its main dependencies."""
     versions = {"coord": installed("coord"), "python": platform.python_version()}
     versions |= {name: installed(name) for name in ("grpcio", "protobuf", "lmdb")}
-    if options_of(context).json:
+    if options.json:
         output.as_json(versions)
         return
     for name, number in versions.items():

@@ -9,25 +9,22 @@ import tempfile
 import threading
 import webbrowser
 from pathlib import Path
-from typing import Annotated
 
-import typer
+import click
 
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Command
 from coord.errors import UsageError
 
 
-def add(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command()(ui)
-
-
-def ui(
-    context: typer.Context,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")] = 2378,
-    write: Annotated[bool, typer.Option("--write", help="Allow changes. Each is confirmed and logged.")] = False,
-    browser: Annotated[bool, typer.Option(help="Open the console in a browser.")] = True,
-) -> None:
+@click.command(cls=Command, example="coord ui --port 0 --no-browser")
+@click.option(
+    "--port", type=click.IntRange(min=0, max=65535), default=2378, help="Port on 127.0.0.1; 0 picks a free one."
+)
+@click.option("--write", is_flag=True, help="Allow changes. Each is confirmed and logged.")
+@click.option("--browser/--no-browser", default=True, help="Open the console in a browser.")
+@click.pass_obj
+def ui(options: Options, port: int, write: bool, browser: bool) -> None:
     """Serve the web console until interrupted."""
     try:
         from coord.console import Console
@@ -35,7 +32,6 @@ def ui(
     except ModuleNotFoundError as error:
         raise UsageError(f"the console requires {error.name}; install coord with its 'console' extra") from error
 
-    options = options_of(context)
     endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
     console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
     _log_changes()

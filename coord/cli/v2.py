@@ -7,13 +7,14 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-import typer
+import click
 
 from coord import ops
 from coord.cli import output
-from coord.cli.options import options_of
+from coord.cli.options import Options
+from coord.cli.parsing import Group
 from coord.errors import LeaseNotFound, UsageError
 
 if TYPE_CHECKING:
@@ -22,20 +23,18 @@ if TYPE_CHECKING:
 
 REPORT_KEYS = 5000
 
-app = typer.Typer(help="Work with the keys of etcd's v2 API.", no_args_is_help=True)
+app = Group(help="Work with the keys of etcd's v2 API.")
 
 
-@app.command()
-def migrate(
-    context: typer.Context,
-    prefix: Annotated[str, typer.Option(help="Prefix to add to each key: /a becomes PREFIX/a.")] = "",
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace v3 keys that exist.")] = False,
-) -> None:
+@app.command(example="coord v2 migrate --prefix /v2")
+@click.option("--prefix", default="", help="Prefix to add to each key: /a becomes PREFIX/a.")
+@click.option("--overwrite", is_flag=True, help="Replace v3 keys that exist.")
+@click.pass_obj
+def migrate(options: Options, prefix: str, overwrite: bool) -> None:
     """Copy all v2 keys into v3. TTLs become leases.
 
     The v2 keys are left unchanged. Stop all writers first, because later changes are not copied.
     """
-    options = options_of(context)
     results = Counter(copied=0, existed=0, expired=0)
     with options.connect() as client:
         nodes = _read_nodes(client)

@@ -6,10 +6,10 @@ import json
 from importlib import metadata
 
 import pytest
-import typer.main
 
 from coord.cli import output
-from coord.cli.main import app, main
+from coord.cli.main import main
+from tools.docs.commands import walk
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
@@ -44,7 +44,7 @@ def test_versions_as_json(capsys):
 def test_invalid_values_exit_with_2(capsys, words):
     code, out, err = run(capsys, *words)
     assert (code, out) == (2, "")
-    assert err.startswith("Error: ")
+    assert err.splitlines()[-1].startswith("Error: ")
 
 
 def test_rollout_without_a_target_names_the_options(capsys):
@@ -56,9 +56,9 @@ def test_rollout_without_a_target_names_the_options(capsys):
 def test_help_describes_each_command_in_a_complete_sentence(capsys):
     code, out, _ = run(capsys, "--help")
     assert code == 0
-    assert "..." not in out.partition("Commands:")[2]
-    for name in typer.main.get_command(app).commands:  # type: ignore[attr-defined]  # it is a group
-        assert f"\n  {name} " in out
+    assert "..." not in out.partition("Coordination:")[2]
+    for path in walk():
+        assert len(path) == 1 or f"\n  {path[1]} " in out
 
 
 def test_unknown_server_flag_prints_two_lines(capsys):

@@ -78,7 +78,10 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
     assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
     cli("queue", "pause", "mail")
-    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\nn\n"))
+    code, _, err = cli("queue", "purge", "mail")
+    assert (code, "--yes" in err, input()) == (2, True, "y"), "a pipe cannot confirm"
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     assert cli("queue", "purge", "mail")[0] == 1
     assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
     assert cli("queue", "purge", "mail", "--yes")[:2] == (0, "deleted 1\n")

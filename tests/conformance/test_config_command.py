@@ -30,7 +30,7 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
 
 def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> None:
     code, text, _ = run("set", "/app/", "level=debug", "db/host=a=b", "--author", "me")
-    assert (code, text.splitlines()[:2]) == (0, ["+db/host=a=b", "+level=debug"])
+    assert (code, text.splitlines()[:2]) == (0, ["changed db/host", "changed level"])
     first = int(text.split()[-1])
     client.put("/app/level", "5")
     code, text, _ = run("set", "/app", "--unset", "db/host", "level=6")
@@ -104,7 +104,7 @@ def test_a_staged_roll_out(run: Run, client: coord.Client) -> None:
         assert run("rollout", "/app/", "--percent", "100")[0] == 0
         until(lambda: config.current == {"level": 2}, "it is among them")
         code, text, _ = run("promote", "/app/")
-        assert (code, "+level=2" in text) == (0, True)
+        assert (code, "changed level" in text) == (0, True)
     assert run("get", "/app/") == (0, "level=2\n", "")
     run("rollout", "/app/", "level=3", "--percent", "1")
     assert run("abort", "/app/")[0] == 0

@@ -6,10 +6,9 @@ import re
 from pathlib import Path
 
 import pytest
-import typer.main
 
 from coord._wire.methods import METHODS
-from coord.cli.main import app
+from coord.cli.index import SECTIONS
 from coord.server.run.proxy import FLAGS as PROXY_FLAGS
 from tests.conformance.differences import DIFFERENCES
 from tests.support import compatibility
@@ -39,8 +38,7 @@ def test_all_flags_of_the_proxies_are_documented() -> None:
 
 def test_all_commands_are_documented() -> None:
     page = text("docs/reference/cli.md")
-    commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]  # it is a group
-    for name in commands:
+    for name in (name for section in SECTIONS.values() for name in section):
         assert re.search(rf"^## coord .*\b{name}\b", page, re.M), (
             f"docs/reference/cli.md has no section on coord {name}"
         )

@@ -16,7 +16,6 @@ HEAVY = (
     "lmdb",
     "structlog",
     "uvloop",
-    "typer",
     "click",
     "rich",
     "yaml",

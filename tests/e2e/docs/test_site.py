@@ -8,15 +8,13 @@ import inspect
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Any
 from urllib.parse import unquote, urldefrag, urljoin
 
 import pytest
-import typer.main
 
-from coord.cli.main import app
 from coord.server.config.flag_table import FLAGS
 from tests.style.sources import ROOT, report
+from tools.docs.commands import walk
 
 SITE = ROOT / "build/site"
 FACADES = ["coord", "coord.aio", "coord.types", "coord.events", "coord.ops"]
@@ -89,13 +87,9 @@ def test_every_function_class_and_method_has_an_entry_with_its_signature() -> No
 
 
 def test_all_options_of_all_commands_are_listed() -> None:
-    def options(command: Any) -> Iterator[str]:
-        yield from (option for each in command.params for option in each.opts if option.startswith("-"))
-        for subcommand in getattr(command, "commands", {}).values():
-            yield from options(subcommand)
-
+    options = {option for command in walk().values() for each in command.params for option in each.opts}
     page = pages()["/reference/commands/"]
-    report([option for option in options(typer.main.get_command(app)) if f"<code>{option}</code>" not in page])
+    report([option for option in options if option[0] == "-" and f"<code>{option}</code>" not in page])
 
 
 def test_all_server_flags_are_listed() -> None:

@@ -1,0 +1,98 @@
+"""The list of commands, as ``coord --help`` shows it.
+
+A command's module is imported only when the command runs. Importing all of them would double the time of `coord get`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Final
+
+import click
+
+from coord.cli.parsing import write_examples
+
+SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
+    "Coordination": {
+        "lock": ("lock:lock", "Hold a lock while a command runs."),
+        "elect": ("elect:elect", "Campaign in an election, or follow its leaders."),
+        "config": ("config:app", "Read and change a configuration."),
+        "queue": ("queue:app", "Add, inspect and retry the jobs of a queue."),
+        "jobs": ("jobs:app", "Inspect, pause and trigger periodic jobs."),
+        "register": ("services:register", "Register an instance of a service."),
+        "drain": ("drain:app", "Stop sending requests to an instance or a service."),
+        "env": ("env:env", "Run a command with keys as environment variables."),
+        "render": ("render:render", "Generate files from templates, and update them."),
+    },
+    "Keys": {
+        "get": ("kv:get", "Read a key or a range."),
+        "put": ("kv:put", "Write a key."),
+        "del": ("kv:delete", "Delete a key or a range."),
+        "watch": ("kv:watch", "Print the changes of a key or a range."),
+        "lease": ("lease:app", "List and revoke leases."),
+    },
+    "Inspection": {
+        "ui": ("ui:ui", "Serve the web console."),
+        "doctor": ("operations:doctor", "Find problems and suggest fixes."),
+        "list": ("operations:list_objects", "List locks, services, queues and other objects."),
+        "locks": ("locks:locks", "List the holders and waiters of locks, and deadlocks."),
+        "services": ("services:services", "List the registered instances."),
+        "status": ("status:status", "Show the status of each endpoint."),
+        "version": ("status:version", "Print the versions of coord and its dependencies."),
+    },
+    "Running a cluster": {
+        "server": ("server:server", "Run the bundled server."),
+        "local": ("local:app", "Show or stop the local server of this user."),
+        "cluster": ("cluster:app", "Run a test cluster on this machine."),
+        "member": ("cluster:members", "List, add and remove members."),
+        "snapshot": ("snapshot:app", "Save and restore backups."),
+        "move-leader": ("cluster:move_leader", "Transfer leadership to another member."),
+        "mirror": ("mirror:mirror", "Copy keys to another cluster and keep them in sync."),
+    },
+    "Compatibility with etcd": {
+        "gateway": ("server:gateway", "Forward TCP connections to healthy members."),
+        "grpc-proxy": ("server:grpc_proxy", "Run a proxy that merges watches and caches reads."),
+        "discovery": ("discovery:app", "Let the members of a new cluster find each other."),
+        "v2": ("v2:app", "Migrate the keys of etcd's v2 API."),
+    },
+}
+"""For each command, where it is defined in `coord.cli`, and its summary."""
+
+_LOCATIONS: Final = {name: location for section in SECTIONS.values() for name, (location, _) in section.items()}
+
+EXAMPLES: Final = ("coord lock nightly -- echo locked", "coord config set /app/ level=debug", "coord list")
+
+
+class Index(click.Group):
+    """The top-level group, which loads its commands on demand."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(_LOCATIONS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in _LOCATIONS:
+            return None
+        module, _, attribute = _LOCATIONS[cmd_name].partition(":")
+        command: click.Command = getattr(import_module(f"coord.cli.{module}"), attribute)
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] not in _LOCATIONS and not ctx.resilient_parsing:
+            raise click.NoSuchCommand(args[0], possibilities=_LOCATIONS, ctx=ctx)
+        return super().resolve_command(ctx, args)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, _LOCATIONS))
+        for title, section in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in section.items()])
+        click.Command.format_options(self, ctx, formatter)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write nothing: the commands precede the options."""
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        write_examples(formatter, EXAMPLES)
+        super().format_epilog(ctx, formatter)

@@ -1,0 +1,57 @@
+"""coord server, gateway and grpc-proxy. They parse their own flags, which are those of etcd."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+import click
+
+from coord.cli.parsing import Command
+
+_OWN_FLAGS: Final = {"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []}
+
+
+@click.command(cls=Command, context_settings=_OWN_FLAGS, example="coord server --data-dir data")
+@click.pass_context
+def server(context: click.Context) -> None:
+    """Run the bundled server.
+
+    It accepts etcd's flags, environment variables and configuration file. `coord server --help` lists the flags.
+    """
+    run(context.args)
+
+
+@click.command(cls=Command, context_settings=_OWN_FLAGS, example="coord gateway start --endpoints 127.0.0.1:2379")
+@click.pass_context
+def gateway(context: click.Context) -> None:
+    """Forward TCP connections to healthy members."""
+    _run_proxy(context)
+
+
+@click.command(cls=Command, context_settings=_OWN_FLAGS, example="coord grpc-proxy start --endpoints 127.0.0.1:2379")
+@click.pass_context
+def grpc_proxy(context: click.Context) -> None:
+    """Run a proxy that merges watches and caches reads."""
+    _run_proxy(context)
+
+
+def _run_proxy(context: click.Context) -> None:
+    """Run a proxy with its flags, including those that `reorder` treated as global options.
+
+    Environment variables are ignored, because COORD_ENDPOINTS often names the proxy itself.
+    """
+    root = context.find_root()
+    moved = [
+        f"--{name.replace('_', '-')}={value}"
+        for name, value in root.params.items()
+        if root.get_parameter_source(name) is click.ParameterSource.COMMANDLINE
+    ]
+    run([str(context.info_name), *moved, *context.args])
+
+
+def run(words: list[str]) -> None:
+    """Run the server or a proxy, and exit with its status."""
+    from coord.server.__main__ import run as serve
+
+    sys.exit(serve(words))
