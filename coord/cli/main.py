@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import warnings
@@ -36,7 +37,7 @@ class _Root(Index):
         except KeyboardInterrupt:
             sys.exit(130)
         except BrokenPipeError:  # the reader of the output, such as `head`, has exited
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit
+            sys.stdout = io.StringIO()  # Python would flush the pipe again at exit, and report the error
             sys.exit(0)
         except (CoordError, OSError) as error:
             problem(f"Error: {error_message(error)}")

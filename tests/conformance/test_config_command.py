@@ -34,7 +34,7 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     first = int(text.split()[-1])
     client.put("/app/level", "5")
     code, text, _ = run("set", "/app", "--unset", "db/host", "level=6")
-    assert (code, text.splitlines()[:-1]) == (0, ["-db/host=a=b", "-level=5", "+level=6"])
+    assert (code, text.splitlines()[:-1]) == (0, ["deleted db/host", "changed level"])
     assert client.config("/app/").history()[0].author == "me"
     assert run("get", "/app/") == (0, "level=6\n", "")
     assert run("get", "/app/", "level") == (0, "6\n", "")
