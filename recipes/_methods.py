@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
     from coord.recipes.topic import AsyncTopic
 
 
-class AsyncRecipes:
+class AsyncRecipes(Checked):
     """The recipes of a client."""
 
     def lock(
@@ -573,7 +574,7 @@ class AsyncRecipes:
         *,
         ttl: Duration = 10,
     ) -> AsyncBarrier:
-        """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+        """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
         See `coord.aio.barrier`.
         """

@@ -12,7 +12,7 @@ import enum
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from types import MethodType
@@ -25,6 +25,7 @@ from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, to_bytes
+from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.signals import exit_on_sigterm
 from coord.errors import (
@@ -634,7 +635,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         leader._retain((leader, self._client))
         return leader
 
-    @asynccontextmanager
+    @async_context_manager
     async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         async with await run_async(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:

@@ -22,6 +22,7 @@ from coord._core.callables import async_call, async_check_function
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
@@ -257,7 +258,7 @@ def _size_checked(size: int) -> Iterator[None]:
         raise UsageError(f"{size} keys exceed the server's limit for one transaction", size=size) from refused
 
 
-class AsyncTransaction:
+class AsyncTransaction(Checked):
     """The transaction that `stm` passes to its function. It is valid until the function returns."""
 
     def __init__(self, attempt: Attempt) -> None:

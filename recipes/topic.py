@@ -27,6 +27,7 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import prefix_end, to_bytes
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord.errors import (
@@ -358,7 +359,7 @@ class Reader:
             watch.close()
 
 
-class AsyncSubscription(Reader):
+class AsyncSubscription(Reader, Checked):
     """An iterator over the messages of a topic: ``async with topic.subscribe() as messages: ...``.
 
     Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.

@@ -1138,7 +1138,7 @@ def barrier(
     *,
     ttl: Duration = 10,
 ) -> AsyncBarrier:
-    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+    """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
     If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
     `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
@@ -1159,7 +1159,7 @@ def barrier(
         ...     barrier = client.barrier("step", 1)
         ...     await barrier.wait()
         ...     await barrier.abort()
-        ...     await barrier.broken
+        ...     await barrier.is_broken()
         0
         True
     """

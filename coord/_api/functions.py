@@ -1137,7 +1137,7 @@ def barrier(
     *,
     ttl: Duration = 10,
 ) -> Barrier:
-    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+    """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
     If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
     `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
@@ -1158,7 +1158,7 @@ def barrier(
         ...     barrier = client.barrier("step", 1)
         ...     barrier.wait()
         ...     barrier.abort()
-        ...     barrier.broken
+        ...     barrier.is_broken()
         0
         True
     """

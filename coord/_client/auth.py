@@ -10,6 +10,7 @@ from typing import Any
 from coord._client.caller import AsyncCaller
 from coord._client.calls import change, no_result, query
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
 from coord._wire import auth_pb2, convert, methods
@@ -27,7 +28,7 @@ def _permissions(response: Any) -> tuple[Permission, ...]:
     return tuple(Permission(Access(each.permType), each.key, each.range_end) for each in response.perm)
 
 
-class AsyncAuth:
+class AsyncAuth(Checked):
     """Manages users, roles and permissions: ``await client.auth.add_user("alice", "secret")``."""
 
     def __init__(self, caller: AsyncCaller) -> None:

@@ -25,6 +25,7 @@ from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, timeout_seconds
+from coord._core.misuse import Checked
 from coord._core.model import Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
 from coord._core.waiting import OneShotEvent, join
@@ -216,7 +217,7 @@ def _finish_at_exit() -> None:
 at_exit(ExitStage.FINISH_TASKS, _finish_at_exit)
 
 
-class AsyncBackgroundTask(_Task):
+class AsyncBackgroundTask(_Task, Checked):
     """A background task of an asyncio client, which runs in an `asyncio.Task`."""
 
     def __init__(self, backend: BackendBase, function: TaskFunction, name: str) -> None:

@@ -31,6 +31,7 @@ from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
+from coord._core.misuse import Checked
 from coord._core.model import (
     DEFAULT,
     ClusterMember,
@@ -519,7 +520,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return AsyncMaintenance(self._caller)
 
 
-class AsyncClientTxn(TxnBuilder):
+class AsyncClientTxn(TxnBuilder, Checked):
     """A transaction builder: add conditions and operations, then call `commit`."""
 
     def __init__(self, caller: AsyncCaller) -> None:

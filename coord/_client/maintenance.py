@@ -10,6 +10,7 @@ from pathlib import Path
 from coord._client import calls
 from coord._client.caller import AsyncCaller
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import async_in_thread
 from coord._system import files
@@ -39,7 +40,7 @@ class _PartialFile:
         self._temporary.unlink(missing_ok=True)
 
 
-class AsyncMaintenance:
+class AsyncMaintenance(Checked):
     """Manages members, alarms and snapshots: ``await client.maintenance.snapshot("backup.db")``."""
 
     def __init__(self, caller: AsyncCaller) -> None:

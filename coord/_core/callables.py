@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
 from functools import partial
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeVar, overload
 
 from coord.errors import UsageError
@@ -106,7 +106,7 @@ async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: 
 
 
 def _completed(function: object, result: R) -> R:
-    if isinstance(result, CoroutineType):
+    if isinstance(result, Coroutine):
         result.close()  # avoids a second report: "coroutine was never awaited"
         raise UsageError(f"{function!r} returned a coroutine that never ran; await it, and use coord.aio")
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
@@ -114,7 +114,6 @@ def _completed(function: object, result: R) -> R:
     if isinstance(result, (ContextDecorator, AsyncContextDecorator)) and hasattr(result, "gen"):
         raise UsageError(f"{function!r} returned a context manager whose generator never ran; use it in a with block")
     # Connections and pools are often awaitable too, but they are results, not pending work.
-    is_resource = isinstance(result, AbstractAsyncContextManager) and not isinstance(result, Coroutine)
-    if isinstance(result, Awaitable) and not is_resource:
+    if isinstance(result, Awaitable) and not isinstance(result, AbstractAsyncContextManager):
         raise UsageError(f"{function!r} returned an awaitable; await it in a coroutine function, and use coord.aio")
     return result

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 from coord._core.backend import Backend
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import as_text
+from coord._core.misuse import Checked
 from coord._core.model import Default
 from coord.recipes._base.names import encode_name
 from coord.recipes._base.retry import Retrier
@@ -88,7 +89,7 @@ def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
     return call_deadline(client._backend, client.timeout if isinstance(timeout, Default) else timeout)
 
 
-class Named:
+class Named(Checked):
     """The base class of recipes that are identified by a name."""
 
     _what: ClassVar[str]

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 from coord._core.backend import Session
 from coord._core.callables import async_check_callback, async_check_function, parameters
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.waiting import async_caller
 from coord.errors import NotOwner, UsageError
@@ -49,7 +50,7 @@ class Guards(dict[T, object]):
         return None
 
 
-class AsyncContended(Generic[A]):
+class AsyncContended(Checked, Generic[A]):
     """The name and options of a lock, an election or a job."""
 
     _what: ClassVar[str] = "a lock"

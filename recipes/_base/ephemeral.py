@@ -19,6 +19,7 @@ from coord._core.backend import Declared
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import as_text
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
@@ -55,7 +56,7 @@ def warn_if_never_opened(owner: object, label: str) -> weakref.finalize[Any, Any
     return weakref.finalize(owner, warnings.warn, f"{label} was never opened; use 'with' or open()", RuntimeWarning, 2)
 
 
-class EphemeralBase(Generic[V]):
+class EphemeralBase(Checked, Generic[V]):
     """The state of an ephemeral key, shared by the blocking and asyncio classes."""
 
     _pace: ClassVar[float] = 0.0

@@ -13,6 +13,7 @@ from coord._core.backend import Backend
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, TxnResult
 from coord.errors import LeaseLost
 from coord.ops import Attribute, Compare, Relation, Txn
@@ -59,7 +60,7 @@ class FencedTxnBase(TxnBuilder):
         return inner
 
 
-class AsyncFencedTxn(FencedTxnBase):
+class AsyncFencedTxn(FencedTxnBase, Checked):
     """A transaction that commits only while its guard is held. If ownership is lost, neither branch is executed."""
 
     async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:

@@ -28,6 +28,7 @@ from coord._core.backend import Backend, Session
 from coord._core.callables import call
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import LeaseLost, LockLost, NotOwner
@@ -52,7 +53,7 @@ _retained: Final[dict[int, object]] = {}
 """What keeps the results of ``acquire()`` and ``campaign()`` and their clients alive, by the guard's serial number."""
 
 
-class GuardBase:
+class GuardBase(Checked):
     """Proof of ownership. Guards are returned by recipes and should not be instantiated directly."""
 
     _kind: ClassVar[str] = "Lock"
@@ -310,7 +311,7 @@ def notify_loss(reference: weakref.ref[GuardBase]) -> None:
         guard._notify_loss()
 
 
-class AsyncGuardEvent:
+class AsyncGuardEvent(Checked):
     """A read-only event for the `lost` and `ended` properties of a guard."""
 
     def __init__(self, guard: GuardBase, is_set: Callable[[], bool]) -> None:

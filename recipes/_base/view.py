@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 from coord._core.backend import Backend
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.waiting import AsyncMailbox, Listeners, Mailbox, async_caller
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
@@ -112,7 +113,7 @@ class FollowTask(Generic[M]):
             remove()
 
 
-class LiveViewBase(Generic[M]):
+class LiveViewBase(Checked, Generic[M]):
     """The state of a view, shared by the blocking and asyncio classes."""
 
     _ends_when_dropped: ClassVar[bool] = False

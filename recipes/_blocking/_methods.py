@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ if TYPE_CHECKING:
     from coord.recipes.stm import Isolation, Result
 
 
-class Recipes:
+class Recipes(Checked):
     """The recipes of a client."""
 
     def lock(
@@ -566,7 +567,7 @@ class Recipes:
         *,
         ttl: Duration = 10,
     ) -> Barrier:
-        """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+        """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
         See `coord.barrier`.
         """

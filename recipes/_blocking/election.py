@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial, wraps
 from typing import Any, ClassVar, Concatenate, overload
 
@@ -15,6 +15,7 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import to_bytes
+from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
@@ -127,7 +128,7 @@ class Election(Contended[Leadership]):
         leader._retain((leader, self._client))
         return leader
 
-    @contextmanager
+    @context_manager
     def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         with run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:

@@ -10,6 +10,7 @@ from coord._core.callables import call, check_function
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord.errors import UsageError
@@ -17,7 +18,7 @@ from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes.stm import Attempt, Isolation, Result, TransactionRunner, _random, isolation_level
 
 
-class Transaction:
+class Transaction(Checked):
     """The transaction that `stm` passes to its function. It is valid until the function returns."""
 
     def __init__(self, attempt: Attempt) -> None:

@@ -10,6 +10,7 @@ from typing import Self
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.keys import to_bytes
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ClosedError, HistoryLost, UsageError, WaitTimeout
@@ -18,7 +19,7 @@ from coord.recipes._base.waiting import wait_limit
 from coord.recipes.topic import Publisher, Reader, TopicMessage
 
 
-class Subscription(Reader):
+class Subscription(Reader, Checked):
     """An iterator over the messages of a topic: ``with topic.subscribe() as messages: ...``.
 
     Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.callables import async_call, async_check_callback
@@ -123,8 +123,41 @@ def _state_after(response: TxnResult) -> BarrierState:
     return BarrierState(response.range(len(response.results) - 1), response.header.revision)
 
 
-class AsyncBarrier(Named):
-    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+class BarrierProperties(Named):
+    """The properties of `threading.Barrier`, for the blocking barrier."""
+
+    if TYPE_CHECKING:
+
+        def count_waiting(self) -> int: ...  # defined by the barrier
+        def is_broken(self) -> bool: ...  # as above
+
+    @property
+    def n_waiting(self) -> int:
+        """The result of `count_waiting`, as in `threading`. This sends a request."""
+        return self.count_waiting()
+
+    @property
+    def broken(self) -> bool:
+        """The result of `is_broken`, as in `threading`. This sends a request."""
+        return self.is_broken()
+
+
+class AsyncBarrierProperties(Named):
+    """Explains what to use in place of the properties of `asyncio.Barrier`, which would have to send a request."""
+
+    @property
+    def n_waiting(self) -> NoReturn:
+        """Not available in asyncio; use `count_waiting`."""
+        raise AttributeError("an asyncio barrier has no n_waiting; use `await barrier.count_waiting()`")
+
+    @property
+    def broken(self) -> NoReturn:
+        """Not available in asyncio; use `is_broken`."""
+        raise AttributeError("an asyncio barrier has no broken; use `await barrier.is_broken()`")
+
+
+class AsyncBarrier(AsyncBarrierProperties):
+    """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
     If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
     `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
@@ -145,7 +178,7 @@ class AsyncBarrier(Named):
         ...     barrier = client.barrier("step", 1)
         ...     await barrier.wait()
         ...     await barrier.abort()
-        ...     await barrier.broken
+        ...     await barrier.is_broken()
         0
         True
     """
@@ -173,15 +206,21 @@ class AsyncBarrier(Named):
         self._all_keys = Get(*all_of(self._root + b"/"))
         self._deletions = WatchTarget(*all_of(self._root + b"/"), puts=False)
 
-    @property
-    async def n_waiting(self) -> int:
-        """The number of parties currently waiting. This sends a request; await it in asyncio."""
-        return len((await self._read(self._retrier(DEFAULT))).waiting)
+    async def count_waiting(self, *, timeout: Timeout = DEFAULT) -> int:
+        """Return the number of parties currently waiting.
 
-    @property
-    async def broken(self) -> bool:
-        """Whether the barrier is broken. This sends a request; await it in asyncio."""
-        state = await self._read(self._retrier(DEFAULT))
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return len((await self._read(self._retrier(timeout))).waiting)
+
+    async def is_broken(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Return whether the barrier is broken.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        state = await self._read(self._retrier(timeout))
         return state.round.broken or state.incomplete
 
     async def wait(self, timeout: Duration | None = None) -> int:

@@ -26,6 +26,7 @@ from coord._core.backend import Backend, WatchTarget
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import as_text
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
@@ -531,7 +532,7 @@ class AsyncEvery(Named):
             await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
 
-class AsyncScheduledFunction(Generic[P, R]):
+class AsyncScheduledFunction(Checked, Generic[P, R]):
     """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:

@@ -29,6 +29,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import prefix_end
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_int, check_number
 from coord.errors import CoordError, UsageError
@@ -419,7 +420,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
             await run_async(self._declared.withdraw(last_value))
 
 
-class AsyncProgress:
+class AsyncProgress(Checked):
     """Report or watch a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block represents one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an

@@ -12,6 +12,7 @@ from typing import Final
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.guard import AsyncGuard
@@ -47,7 +48,7 @@ class AsyncWriteLock(_AsyncSide):
         return WaitQueue(backend, writer_rules(self._key))
 
 
-class AsyncRWLock:
+class AsyncRWLock(Checked):
     """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
     `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coord._core.durations import Duration
+from coord._core.misuse import Checked, CheckedCoroutine
 
 J = TypeVar("J")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
@@ -71,28 +72,10 @@ class AsyncDelivery(_Replacements, Generic[A]):
         return PendingJob(self._take(timeout))
 
 
-class PendingJob(Coroutine[Any, Any, A]):
+class PendingJob(CheckedCoroutine[A], Checked):
     """The result of `take` in asyncio: a coroutine that can also be used in ``async with``."""
 
     _job: A
-
-    def __init__(self, take: Coroutine[Any, Any, A]) -> None:
-        self._take = take
-
-    def __await__(self) -> Generator[Any, None, A]:
-        return self._take.__await__()
-
-    def send(self, value: Any, /) -> Any:
-        """Resume the coroutine."""
-        return self._take.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        """Raise an exception in the coroutine."""
-        return self._take.throw(*error)
-
-    def close(self) -> None:
-        """Close the coroutine."""
-        self._take.close()
 
     async def __aenter__(self) -> A:
         self._job = await self

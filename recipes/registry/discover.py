@@ -6,7 +6,7 @@ import logging
 import os
 import random
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -15,6 +15,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout, waits
 from coord._core.keys import prefix_end
+from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import NoInstances, UsageError
@@ -247,7 +248,7 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         """
         return await self._pick(key, timeout, counted=False)
 
-    @asynccontextmanager
+    @async_context_manager
     async def picked(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> AsyncIterator[Instance]:
         """Like `pick`, but count the request as active during the block, for ``balance="least_loaded"``.
 

@@ -7,10 +7,9 @@ starts as UNHEALTHY, as with Kubernetes readiness probes, and receives no reques
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
@@ -188,7 +187,7 @@ class AsyncHealthChecker(HealthChecker):
             super()._begin(run)
 
     def _returned(self, run: CheckRun, answer: object) -> None:
-        if not inspect.iscoroutine(answer):
+        if not isinstance(answer, Coroutine):
             super()._returned(run, answer)
             return
         # For example a lambda that calls a coroutine function.
@@ -219,7 +218,7 @@ def failure_of(answer: object) -> CheckFailed | None:
 
     Only False counts as a failure, because many checks return None and raise on error.
     """
-    if inspect.iscoroutine(answer):
+    if isinstance(answer, Coroutine):
         answer.close()
         return CheckFailed("the check returned a coroutine; use coord.aio to register an async check")
     return CheckFailed("the check returned False") if answer is False else None

@@ -20,6 +20,7 @@ from typing import Any, Final, Self, TypeVar, Unpack
 from coord._core.backend import Backend
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
 from coord.errors import ClosedError, CoordError
@@ -47,7 +48,7 @@ HANDOVER_SECONDS: Final = 0.5
 """Timeout of each request that hands the registration over to the next worker."""
 
 
-class AsyncServing:
+class AsyncServing(Checked):
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own

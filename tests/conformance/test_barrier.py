@@ -42,7 +42,7 @@ def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: byte
             first.cancel()
             with pytest.raises(coord.BarrierBroken):
                 await second
-            assert await barrier.broken
+            assert await barrier.is_broken()
             keys = [item.key for item in (await client.range("", prefix=True)).items]
             assert keys == [b"coord/cyclic-barriers/step/round"]
 

@@ -42,8 +42,10 @@ def surface(kind: type) -> dict[str, Any]:
     found = {}
     for name in dir(kind):
         plain = renamed.get(name, name)
-        if plain in RENAMED or not plain.startswith("_"):
-            found[plain] = inspect.getattr_static(kind, name)
+        value = inspect.getattr_static(kind, name)
+        refuses = plain == "__enter__" and isinstance(value, property)  # the wrong kind of `with`
+        if (plain in RENAMED and not refuses) or not plain.startswith("_"):
+            found[plain] = getattr(value, "__wrapped__", value)
     return found
 
 

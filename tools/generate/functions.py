@@ -163,7 +163,8 @@ def module_text(*, blocking: bool, method: bool) -> str:
     kind = "blocking" if blocking else "asyncio"
     if method:
         head = HEADER.format(summary=f"The recipes as methods of the {kind} client.")
-        owner = f'class {"" if blocking else "Async"}Recipes:\n    """The recipes of a client."""\n\n'
+        head += "from coord._core.misuse import Checked\n"
+        owner = f'class {"" if blocking else "Async"}Recipes(Checked):\n    """The recipes of a client."""\n\n'
         return f"{BANNER}{head}\n{imports.block()}\n\n{owner}{textwrap.indent(body, '    ')}"
     head = HEADER.format(summary=f"The recipes as functions of the default {kind} client.")
     head += f"from coord._client.default_client.{'blocking' if blocking else 'aio'} import default, default_or_later\n"

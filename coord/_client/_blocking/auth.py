@@ -7,12 +7,13 @@ from coord._client._blocking.caller import Caller
 from coord._client.auth import _permissions, _roles, _status
 from coord._client.calls import change, no_result, query
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
 from coord._wire import auth_pb2, methods
 
 
-class Auth:
+class Auth(Checked):
     """Manages users, roles and permissions: ``client.auth.add_user("alice", "secret")``."""
 
     def __init__(self, caller: Caller) -> None:

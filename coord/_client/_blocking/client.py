@@ -25,6 +25,7 @@ from coord._client.watch import OnCompacted
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import (
     DEFAULT,
     ClusterMember,
@@ -447,7 +448,7 @@ class Client(ClientBase, Recipes):
         return Maintenance(self._caller)
 
 
-class ClientTxn(TxnBuilder):
+class ClientTxn(TxnBuilder, Checked):
     """A transaction builder: add conditions and operations, then call `commit`."""
 
     def __init__(self, caller: Caller) -> None:

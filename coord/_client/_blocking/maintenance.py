@@ -11,12 +11,13 @@ from coord._client import calls
 from coord._client._blocking.caller import Caller
 from coord._client.maintenance import _PartialFile
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
 
 
-class Maintenance:
+class Maintenance(Checked):
     """Manages members, alarms and snapshots: ``client.maintenance.snapshot("backup.db")``."""
 
     def __init__(self, caller: Caller) -> None:

@@ -13,6 +13,7 @@ from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import EVERYTHING
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
 from coord._core.validation import check_int
 from coord._wire.watch import WatchSpec
@@ -21,7 +22,7 @@ from coord.ops import Get
 from coord.recipes._base.retry import timeout_error
 
 
-class Watch:
+class Watch(Checked):
     """A watch on a key or a range: ``with client.watch("key") as watch: ...``.
 
     Iterating yields one batch of events per revision. The ``with`` block is entered once the server has confirmed the

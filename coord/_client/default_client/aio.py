@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager
 
 from coord._client.client import AsyncClient
 from coord._client.default_client import blocking
@@ -17,6 +17,7 @@ from coord._client.default_client.settings import (
     merged,
     newest_choice,
 )
+from coord._core.misuse import async_context_manager
 from coord._core.shutdown import ExitStage, at_exit
 
 connect = AsyncClient
@@ -98,7 +99,7 @@ def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
     return choice
 
 
-@asynccontextmanager
+@async_context_manager
 async def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> AsyncIterator[AsyncClient]:
     """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
 

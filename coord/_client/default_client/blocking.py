@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from typing import Any
 
 from coord._client._blocking.client import Client
@@ -27,6 +27,7 @@ from coord._client.settings import Password
 from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.durations import Timeout, timeout_seconds
+from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.shutdown import ExitStage, at_exit
 from coord.errors import UsageError
@@ -176,7 +177,7 @@ def use_as_default(client: Client) -> AbstractContextManager[Client]:
     return DefaultClientChoice(client, None, publish)
 
 
-@contextmanager
+@context_manager
 def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> Iterator[Client]:
     """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
 

@@ -8,6 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from coord._client.server_address import endpoints_from_environment, namespace_from_environment, same_server
 from coord._core.keys import to_bytes
+from coord._core.misuse import Checked
 
 C = TypeVar("C")
 
@@ -21,7 +22,7 @@ client_choices: Final[list[DefaultClientChoice[Any]]] = []
 """The blocking and asyncio clients passed to `use_as_default`, newest last."""
 
 
-class DefaultClientChoice(Generic[C]):
+class DefaultClientChoice(Checked, Generic[C]):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.
 
     Without a ``with`` block, the client remains the default. This rules out a generator, which would be closed as soon

@@ -7,10 +7,11 @@ import math
 from coord._client import calls
 from coord._client.caller import AsyncCaller
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
 
 
-class AsyncLeases:
+class AsyncLeases(Checked):
     """Grants, renews and revokes leases: ``lease = await client.lease.grant(10)``."""
 
     def __init__(self, caller: AsyncCaller) -> None:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from coord._core.callables import check_callback, check_function, parameters
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.waiting import caller
 from coord.errors import NotOwner, UsageError
@@ -24,7 +25,7 @@ from coord.recipes._blocking._base.guard import Guard
 A = TypeVar("A", bound=Guard)
 
 
-class Contended(Generic[A]):
+class Contended(Checked, Generic[A]):
     """The name and options of a lock, an election or a job."""
 
     _what: ClassVar[str] = "a lock"

@@ -5,11 +5,12 @@ from __future__ import annotations
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, TxnResult
 from coord.recipes._base.fencing import FencedTxnBase
 
 
-class FencedTxn(FencedTxnBase):
+class FencedTxn(FencedTxnBase, Checked):
     """A transaction that commits only while its guard is held. If ownership is lost, neither branch is executed."""
 
     def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:

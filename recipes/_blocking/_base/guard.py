@@ -8,13 +8,14 @@ from collections.abc import Callable
 from coord._core.callables import call
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, TxnResult
 from coord._core.waiting import Mailbox, in_thread
 from coord.recipes._base.guard import BlockGuard, GuardBase, P, T
 from coord.recipes._blocking._base.fencing import FencedTxn
 
 
-class GuardEvent:
+class GuardEvent(Checked):
     """A read-only event for the `lost` and `ended` properties of a guard."""
 
     def __init__(self, guard: GuardBase, is_set: Callable[[], bool]) -> None:

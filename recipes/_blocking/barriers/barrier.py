@@ -14,7 +14,7 @@ from coord._core.model import DEFAULT, EventKind, WatchEvent
 from coord._core.validation import check_int
 from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
-from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.keys import all_of, own_range
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Waiter
@@ -26,6 +26,7 @@ from coord.recipes.barriers.barrier import (
     PASSED,
     WAITING,
     Arrival,
+    BarrierProperties,
     BarrierState,
     Round,
     _state_after,
@@ -33,8 +34,8 @@ from coord.recipes.barriers.barrier import (
 )
 
 
-class Barrier(Named):
-    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
+class Barrier(BarrierProperties):
+    """A reusable barrier for N parties, with the interface of `threading.Barrier`.
 
     If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties receive
     `BarrierBroken`. Threads and tasks can share one barrier object; each call to `wait` counts as a party.
@@ -55,7 +56,7 @@ class Barrier(Named):
         ...     barrier = client.barrier("step", 1)
         ...     barrier.wait()
         ...     barrier.abort()
-        ...     barrier.broken
+        ...     barrier.is_broken()
         0
         True
     """
@@ -83,15 +84,21 @@ class Barrier(Named):
         self._all_keys = Get(*all_of(self._root + b"/"))
         self._deletions = WatchTarget(*all_of(self._root + b"/"), puts=False)
 
-    @property
-    def n_waiting(self) -> int:
-        """The number of parties currently waiting. This sends a request; it in asyncio."""
-        return len((self._read(self._retrier(DEFAULT))).waiting)
+    def count_waiting(self, *, timeout: Timeout = DEFAULT) -> int:
+        """Return the number of parties currently waiting.
 
-    @property
-    def broken(self) -> bool:
-        """Whether the barrier is broken. This sends a request; it in asyncio."""
-        state = self._read(self._retrier(DEFAULT))
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return len((self._read(self._retrier(timeout))).waiting)
+
+    def is_broken(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Return whether the barrier is broken.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        state = self._read(self._retrier(timeout))
         return state.round.broken or state.incomplete
 
     def wait(self, timeout: Duration | None = None) -> int:

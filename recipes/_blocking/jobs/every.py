@@ -12,6 +12,7 @@ from typing import Generic
 from coord._core.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
@@ -187,7 +188,7 @@ class Every(Named):
             run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
 
-class ScheduledFunction(Generic[P, R]):
+class ScheduledFunction(Checked, Generic[P, R]):
     """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:

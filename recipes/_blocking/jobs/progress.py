@@ -11,6 +11,7 @@ from typing import ClassVar, Final
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import CoordError, UsageError
@@ -110,7 +111,7 @@ class Reporter(EphemeralBase[ProgressPart]):
             run_blocking(self._declared.withdraw(last_value))
 
 
-class Progress:
+class Progress(Checked):
     """Report or watch a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block represents one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an

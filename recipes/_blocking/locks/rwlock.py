@@ -9,6 +9,7 @@ from typing import Final
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.keys import both_of
@@ -44,7 +45,7 @@ class WriteLock(_Side):
         return WaitQueue(backend, writer_rules(self._key))
 
 
-class RWLock:
+class RWLock(Checked):
     """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
     `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests

@@ -6,13 +6,14 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout, waits
+from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox, in_thread
 from coord.errors import NoInstances
@@ -131,7 +132,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         """
         return self._pick(key, timeout, counted=False)
 
-    @contextmanager
+    @context_manager
     def picked(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> Iterator[Instance]:
         """Like `pick`, but count the request as active during the block, for ``balance="least_loaded"``.
 

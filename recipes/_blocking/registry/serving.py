@@ -10,6 +10,7 @@ from typing import Any, Self, Unpack
 from coord._core.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
 from coord.errors import ClosedError, CoordError
@@ -24,7 +25,7 @@ from coord.recipes.registry.register import RegisterOptions
 from coord.recipes.registry.serving import HANDOVER_SECONDS, POLL_SECONDS, _eventually, logger
 
 
-class Serving:
+class Serving(Checked):
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own

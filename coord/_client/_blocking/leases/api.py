@@ -8,10 +8,11 @@ import math
 from coord._client import calls
 from coord._client._blocking.caller import Caller
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
 
 
-class Leases:
+class Leases(Checked):
     """Grants, renews and revokes leases: ``lease = client.lease.grant(10)``."""
 
     def __init__(self, caller: Caller) -> None:

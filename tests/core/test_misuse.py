@@ -1,0 +1,113 @@
+"""A forgotten ``await`` and the wrong kind of ``with`` are errors, in every public class."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
+from typing import Any
+from unittest.mock import create_autospec
+
+import anyio
+import pytest
+
+import coord
+from coord.errors import UsageError
+
+WRONG_WITH = UsageError if sys.version_info < (3, 14) else TypeError
+"""Since 3.14, Python itself suggests the other kind of ``with``."""
+
+
+def public_classes() -> set[type]:
+    """Return the classes of `coord`, `coord.aio` and `coord.types`, which has every type that the API mentions."""
+    values = (getattr(module, name) for module in (coord, coord.aio, coord.types) for name in module.__all__)
+    classes = {each for each in values if inspect.isclass(each) and each.__module__.startswith("coord.")}
+    return {each for each in classes if not getattr(each, "_is_protocol", False)}
+
+
+def awaitable_methods(kind: type) -> Iterator[str]:
+    for name, method in inspect.getmembers(kind, inspect.isfunction):
+        declared = str(method.__annotations__.get("return"))
+        awaitable = inspect.iscoroutinefunction(method) or declared.startswith(("Coroutine", "Awaitable", "asyncio."))
+        if awaitable and not name.startswith("_"):
+            yield name
+
+
+def blank(kind: type) -> Any:
+    """Return an instance that was never initialized. A call that does anything before it is awaited fails on it."""
+    return object.__new__(type(kind.__name__, (kind,), {"__repr__": lambda _: "<blank>", "_owner": None}))
+
+
+def call(method: Any) -> Any:
+    required = [each for each in inspect.signature(method).parameters.values() if each.default is each.empty]
+    positional = [None for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    return method(*positional, **{each.name: None for each in required if each.kind is each.KEYWORD_ONLY})
+
+
+def test_no_result_can_be_tested_without_await() -> None:
+    methods = [(kind, name) for kind in public_classes() for name in awaitable_methods(kind)]
+    assert {(coord.aio.Lock, "acquire"), (coord.aio.Guard, "release"), (coord.aio.Client, "get")} <= set(methods)
+    readable = []
+    for kind, name in methods:
+        with closing(call(getattr(blank(kind), name))) as result:
+            try:
+                readable.append(f"{kind.__name__}.{name} is {bool(result)}")
+            except UsageError as error:
+                assert f".{name}() was not awaited" in str(error)  # noqa: PT017  # all offenders are listed below
+    assert not readable, "derive the class that defines the method from coord._core.misuse.Checked"
+
+
+def test_no_property_is_awaitable() -> None:
+    for kind in public_classes():
+        for name, member in inspect.getmembers(kind, lambda each: isinstance(each, property)):
+            declared = str(getattr(member.fget, "__annotations__", {}).get("return"))
+            assert not inspect.iscoroutinefunction(member.fget), f"{kind.__name__}.{name}"
+            assert not declared.startswith(("Coroutine", "Awaitable")), f"{kind.__name__}.{name}"
+
+
+def test_the_wrong_kind_of_with_says_what_to_write() -> None:
+    async def main(blocking: coord.Client) -> None:
+        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractAsyncContextManager)]
+        with closing(coord.aio.queue("jobs").take()) as job:
+            managers += [coord.aio.election("a").lead(), blank(coord.aio.View).picked(), coord.aio.connect_as_default()]
+            for manager in (*managers, job):
+                assert not hasattr(manager, "__enter__")
+                with pytest.raises(WRONG_WITH, match="'async with'"), manager:
+                    pass
+            with pytest.raises(UsageError, match="was not awaited"):
+                bool(job)
+
+        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractContextManager)]
+        managers += [blocking.election("a").lead(), blank(coord.View).picked(), coord.connect_as_default()]
+        for manager in managers:
+            assert not hasattr(manager, "__aenter__")
+            with pytest.raises(WRONG_WITH, match="'with'"):
+                async with manager:
+                    pass
+
+    with coord.connect("memory://") as client:
+        asyncio.run(main(client))
+
+
+def test_the_result_works_wherever_a_coroutine_does() -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            lock, event = client.lock("stock"), client.event("ready")
+            assert await asyncio.wait_for(lock.acquire(), 60)
+            assert await asyncio.gather(lock.locked(), event.is_set()) == [True, False]
+            waiter = asyncio.create_task(event.wait())
+            assert "AsyncEvent.wait" in repr(waiter)
+            async with anyio.create_task_group() as group:
+                group.start_soon(event.set)
+            assert await waiter
+            blocked = asyncio.create_task(lock.acquire())
+            await asyncio.sleep(0)
+            blocked.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await blocked
+            assert inspect.iscoroutinefunction(event.set)
+            await create_autospec(type(event), instance=True).set()
+
+    asyncio.run(main())
