@@ -175,7 +175,7 @@ class BackendBase(Backend):
             raise
         except LeaseNotFound as error:
             ledger.end_claim(ticket)
-            self.keeper.lease_expired(session.lease)
+            session.mark_lost("expired")
             raise session.loss() from error
         except CoordError as error:
             ledger.end_claim(ticket)

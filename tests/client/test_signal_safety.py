@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,12 +17,13 @@ from coord._client._blocking.connection import connection as connections
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
 from coord._client.calls import Call
-from coord._client.connection import endpoints, history
+from coord._client.connection import endpoints, health, history
 from coord._client.connection.history import History, Mark
 from coord._client.connection.state import Core
 from coord._client.http2 import transport_threads
 from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_threads import Pool
+from coord._client.leases import declarations, keeper, ledger, renewal
 from coord._client.leases import thread as keeper_thread
 from coord._client.leases.thread import KeeperThread
 from coord._client.settings import Settings
@@ -29,9 +31,10 @@ from coord._core import fork, waiting
 from coord._core.backend import Backend
 from coord._core.clock import now
 from coord._wire import methods
-from coord.errors import ClosedError, HistoryLost
+from coord.errors import ClosedError, HistoryLost, Unavailable
 from tests.client.answering import Answering
 from tests.client.interrupts import HANG_SECONDS, everywhere
+from tests.client.leases.keeper_driver import Commit, ManualDriver, Renew
 
 A, B = Endpoint("127.0.0.1:1"), Endpoint("127.0.0.1:2")
 
@@ -199,11 +202,67 @@ def test_a_first_call_during_a_childs_first_call() -> None:
 
 def test_a_keeper_that_is_needed_while_it_is_being_started() -> None:
     for interrupt in everywhere(keeper_thread):
-        keeper = KeeperThread(Settings((A,)), History(), namespace=b"", revive=None)
-        interrupt.during(keeper.start, keeper.start)
-        keeper.stop()
-        assert keeper.join(20)
-        assert keeper not in keeper_thread._threads, "join must wait for the thread that runs the loop"
+        thread = KeeperThread(Settings((A,)), History(), namespace=b"", revive=None)
+        interrupt.during(thread.start, thread.start)
+        thread.stop()
+        assert thread.join(20)
+        assert thread not in keeper_thread._threads, "join must wait for the thread that runs the loop"
+
+
+def test_the_keeper_never_waits_for_an_application_thread() -> None:
+    """Regression: on Python 3.14, an exception from a signal handler left a mutex locked, and all renewals stopped."""
+    for interrupt in everywhere(keeper, ledger, renewal, declarations, health):
+        driver, monitor, lost = ManualDriver(), History().monitor, list[bool]()
+        session = driver.session()
+        session.on_lost(partial(lost.append, True))
+
+        def application(driver: Any = driver, session: Any = session, monitor: Any = monitor) -> None:
+            tickets = driver.keeper.ledger
+            ticket = tickets.new_ticket(session, b"n", again=True, holder=driver)
+            tickets.begin_claim(ticket, 0.0)
+            tickets.release(ticket, 0.0)
+            session.remaining()
+            declaration = driver.keeper.declare(b"k", b"1", 10)
+            declaration.withdraw()
+            monitor.failed(Unavailable("down"), 0.0, "")
+
+        def renew_and_lose(driver: Any = driver, monitor: Any = monitor) -> None:
+            driver.clock.advance(5)
+            driver.renew()
+            monitor.answered(0.0, "")
+            driver.clock.advance(10)
+            driver.poll()
+
+        interrupt.during(application, partial(in_a_thread, renew_and_lose))
+        assert lost == [True] * interrupt.happened
+
+
+@pytest.mark.parametrize("keeper_interrupts", [False, True])
+def test_a_key_that_the_keeper_also_deletes_is_not_reused(keeper_interrupts: bool) -> None:
+    for interrupt in everywhere(ledger):
+        driver = ManualDriver()
+        tickets, session = driver.keeper.ledger, driver.session()
+        ticket = tickets.new_ticket(session, b"n", again=True)
+        ticket.claimed = True
+        tickets.release(ticket, 0.0)
+        steps = [partial(tickets.deleted, ticket, 0.0), driver.poll]
+        interrupt.during(*(steps if keeper_interrupts else reversed(steps)))
+        reused = tickets.new_ticket(session, b"n", again=True).key == ticket.key
+        assert not (reused and any(isinstance(each, Commit) for each in driver.requests))
+
+
+def test_a_loss_that_was_seen_is_not_undone_by_a_response() -> None:
+    for interrupt in everywhere(renewal):
+        driver, seen = ManualDriver(), list[float]()
+        session = driver.session()
+        driver.clock.advance(5)
+
+        def look(driver: Any = driver, session: Any = session, seen: list[float] = seen) -> None:
+            driver.clock.advance(4.6)
+            seen.append(session.remaining())
+
+        interrupt.during(partial(driver.answer, driver.take(Renew), 10), look)
+        assert seen != [0.0] or session.remaining() == 0
 
 
 async def forever(backend: Backend) -> None:

@@ -116,6 +116,7 @@ class AsyncConnection(_AsyncOwner):
         history: Shared with the client's other connections; a new one if None.
         unreachable: Called before the next attempt when connecting fails, by one caller at a time. It receives the
             seconds remaining (None for no limit) and may start the server.
+        patient: Give each attempt all of its time, because the caller sends further attempts next to a slow one.
     """
 
     def __init__(
@@ -124,8 +125,9 @@ class AsyncConnection(_AsyncOwner):
         history: History | None = None,
         *,
         unreachable: Callable[[float | None], Awaitable[None]] | None = None,
+        patient: bool = False,
     ) -> None:
-        self.core = Core(settings, history)
+        self.core = Core(settings, history, patient=patient)
         self.history = self.core.history
         self._unreachable = unreachable
         self._reset()
@@ -272,7 +274,7 @@ class AsyncConnection(_AsyncOwner):
 
     def _pool(self, endpoint: Endpoint) -> AsyncPool:
         pool = self._pools.get(endpoint) or self._pools.setdefault(
-            endpoint, AsyncPool(endpoint, self.core.settings.tls)
+            endpoint, AsyncPool(endpoint, self.core.settings.tls, patient=self.core.patient)
         )
         if self.core.closed:
             pool.close()  # close() may not have seen it
@@ -287,7 +289,7 @@ class AsyncConnection(_AsyncOwner):
         until = self.core.until(attempts, CONNECT_SHARE)
         if not await pool.connect(until):
             try:
-                answer = await pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until), ())
+                answer = await pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
             except Broken as failure:
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 from coord._core import fork
@@ -21,12 +21,33 @@ SUSPENDED_SECONDS: Final = 3.0
 """The client is SUSPENDED after 3 seconds without a response. A restart or a leader election takes less time."""
 
 
+@dataclass(slots=True)
+class Outage:
+    """A series of failures without a response in between.
+
+    Attributes:
+        first: When the first failure was reported.
+        last: When the latest failure was reported.
+        reason: The most informative error.
+        unreported: Emptied by the one thread that reports the outage.
+    """
+
+    first: float
+    last: float
+    reason: CoordError
+    unreported: dict[None, bool] = field(default_factory=lambda: {None: True})
+
+
 class HealthMonitor:
-    """Tracks and logs whether the servers respond. Shared by all connections of a client. Thread-safe.
+    """Tracks and logs whether the servers respond. Shared by all connections of a client.
+
+    It is thread-safe without a mutex, because lease renewals report here and must not wait for other threads. A failure
+    clears `steady` last and a response sets it first, so that the next response corrects the result of any race.
 
     Attributes:
         health: The current state.
         steady: Whether the last report was a success, so that further successes need not be reported.
+        reconnected: Notified by the first response after a failure, however brief the outage was.
     """
 
     def __init__(self) -> None:
@@ -37,52 +58,49 @@ class HealthMonitor:
         """Reset to the NEW state: a forked child inherits neither connections nor listeners."""
         self.health = Health(ConnectionState.NEW, time.time())
         self.steady = False
-        self._failing_since: float | None = None
-        self._reason: CoordError | None = None
-        self._logged = False
+        self._outage: dict[None, Outage] = {}  # `setdefault` and `pop` are atomic
         self._listeners = Listeners()
-        self._lock = threading.RLock()  # reentrant, because a signal handler may interrupt a report and make a call
+        self.reconnected = Listeners()
+
+    @property
+    def outage(self) -> Outage | None:
+        """The current outage, or None if the last report was a response."""
+        return self._outage.get(None)
 
     def failed(self, error: CoordError, now: float, servers: str) -> None:
         """Report a request that got no response from any server."""
-        with self._lock:
-            self.steady = False
-            if self._failing_since is None:
-                self._failing_since, self._reason = now, error
-            if not isinstance(error, TRANSIENT):
-                # For example "cannot create the directory", which is more informative than "connection refused".
-                self._reason = error
-            seconds = now - self._failing_since
-            if seconds < SUSPENDED_SECONDS or self._logged:
-                return
-            self._logged = True
-            if self.health.ok:
-                self._become(ConnectionState.SUSPENDED, self._reason)
-            reason = self._reason
-        # Log outside the lock, because a log handler may be slow.
-        logger.warning("no response from %s for %.0f s: %s", servers, seconds, reason)
+        outage = self._outage.setdefault(None, Outage(now, now, error))
+        outage.last = now
+        if not isinstance(error, TRANSIENT):
+            # For example "cannot create the directory", which is more informative than "connection refused".
+            outage.reason = error
+        report = now - outage.first >= SUSPENDED_SECONDS and outage.unreported.pop(None, False)
+        if report and self.health.ok:
+            self._become(ConnectionState.SUSPENDED, outage.reason)
+        self.steady = False
+        if report:
+            logger.warning("no response from %s for %.0f s: %s", servers, now - outage.first, outage.reason)
 
     def answered(self, now: float, servers: str) -> None:
         """Report a response or a watch event."""
-        with self._lock:
-            since, self._failing_since = self._failing_since, None
-            was_logged, self._logged = self._logged, False
-            self.steady = True
-            if self.health.state is ConnectionState.NEW:
-                self._become(ConnectionState.CONNECTED)
-            elif not self.health.ok:
-                self._become(ConnectionState.RECONNECTED)
-        if was_logged and since is not None:
-            logger.warning("%s is responding again after %.0f s", servers, now - since)
+        self.steady = True
+        outage = self._outage.pop(None, None)
+        if self.health.state is ConnectionState.NEW:
+            self._become(ConnectionState.CONNECTED)
+        elif not self.health.ok:
+            self._become(ConnectionState.RECONNECTED)
+        if outage is not None:
+            self.reconnected.notify()
+            if not outage.unreported:
+                logger.warning("%s is responding again after %.0f s", servers, now - outage.first)
 
     def lease_lost(self, error: CoordError) -> None:
         """Report that a lease of this client has expired, or may have expired."""
-        with self._lock:
-            if self.health.state is not ConnectionState.LOST:
-                self._become(ConnectionState.LOST, error)
-            if self._failing_since is None:
-                # The servers are reachable. Without this, an application that sends no more requests would stay LOST.
-                self._become(ConnectionState.RECONNECTED)
+        if self.health.state is not ConnectionState.LOST:
+            self._become(ConnectionState.LOST, error)
+        if self.outage is None and not self.health.ok:
+            # The servers are reachable. Without this, an application that sends no more requests would stay LOST.
+            self._become(ConnectionState.RECONNECTED)
 
     def _become(self, state: ConnectionState, error: CoordError | None = None) -> None:
         self.health = Health(state, time.time(), error)

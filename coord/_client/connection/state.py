@@ -6,6 +6,7 @@ user's token, and the newest cluster state seen. Its methods are thread-safe and
 
 from __future__ import annotations
 
+import math
 import random
 from typing import Any
 
@@ -32,14 +33,17 @@ class Core:
         history: Shared with the other connections of the client.
         endpoints: Which endpoints work.
         login: User and token.
+        patient: Whether an attempt gets all of its time. There is no reason to give up early on the only endpoint.
         closed: Set when the connection is closed.
         generation: Identifies the owning process; see `coord._core.fork`.
     """
 
-    def __init__(self, settings: Settings, history: History | None) -> None:
+    def __init__(self, settings: Settings, history: History | None, *, patient: bool = False) -> None:
         self.settings = settings
         self.history = history or History()
+        self.patient = patient or len(settings.endpoints) == 1
         self.closed = False
+        self._newest_answered = -math.inf  # when the last call that got a response was started
         self._monitor = self.history.monitor
         self._addresses = ", ".join(endpoint.address for endpoint in settings.endpoints)
         self.reset()
@@ -84,7 +88,7 @@ class Core:
         Otherwise one hung server would consume the whole timeout.
         """
         instant = now()
-        if attempts.deadline is None or not self._has_others(attempts, instant):
+        if attempts.deadline is None or self.patient or not self._has_others(attempts, instant):
             return attempts.deadline
         return min(attempts.deadline, instant + max((attempts.deadline - instant) * share, ATTEMPT_MINIMUM))
 
@@ -110,6 +114,7 @@ class Core:
         """
         if attempts.pinned and attempts.endpoint not in self.endpoints.all:
             return  # Otherwise a status request to a server of another cluster would invalidate every lock in this one.
+        self._newest_answered = attempts.started
         if not self._monitor.steady and not attempts.pinned:
             self.heard()
         header, call = response.header, attempts.call
@@ -145,6 +150,8 @@ class Core:
             self.login.refused(attempts.login_generation)
         if attempts.pinned:
             return  # This concerns one member, not the health of the whole cluster.
+        if attempts.once and attempts.started < self._newest_answered:
+            return  # A later call got a response, so this is no sign of an outage.
         if row.leave or row.open:
             self.silent(status.error(failure.status, write=False))
         else:

@@ -33,6 +33,9 @@ from coord._wire.statuses import Status
 CONNECT_SECONDS: Final = 2.0
 """Timeout for connecting, up to the server's SETTINGS frame. A frozen server accepts connections but never sends it."""
 
+PATIENT_SECONDS: Final = 5.0
+"""Replaces `CONNECT_SECONDS` if giving up gains nothing. With TLS, a slow server delays up to three responses."""
+
 KEEPALIVE_SECONDS: Final = 10.0
 """Idle time during a call before a PING is sent. etcd disconnects clients that ping every 5 s."""
 
@@ -171,13 +174,15 @@ class PoolBase:
     Attributes:
         endpoint: The target endpoint.
         address: Its socket addresses.
+        patient: Whether the server gets `PATIENT_SECONDS` for its first response.
         closed: Set when the pool is closed.
         ready: Whether the last call got a response. If not, the server is checked before the next one.
         used: Time of the last response.
     """
 
-    def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
+    def __init__(self, endpoint: Endpoint, tls: Tls | None = None, *, patient: bool = False) -> None:
         self.endpoint = endpoint
+        self.patient = patient
         self.address = Address(endpoint.address)
         self.closed = self.ready = False
         self.used = 0.0
@@ -280,9 +285,9 @@ class _Lookup:
             box.post()
 
 
-def connect_deadline(until: float | None) -> float:
+def connect_deadline(until: float | None, patient: bool = False) -> float:
     """Return the deadline for the server's first response, given a call deadline of `until`."""
-    limit = now() + CONNECT_SECONDS
+    limit = now() + (PATIENT_SECONDS if patient else CONNECT_SECONDS)
     return limit if until is None else min(limit, until)
 
 

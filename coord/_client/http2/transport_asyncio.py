@@ -42,8 +42,8 @@ class AsyncPool(PoolBase):
     The methods are documented in `coord._client.http2.transport_threads.Pool`.
     """
 
-    def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
-        super().__init__(endpoint, tls)
+    def __init__(self, endpoint: Endpoint, tls: Tls | None = None, *, patient: bool = False) -> None:
+        super().__init__(endpoint, tls, patient=patient)
         self._connection: SharedConnection | None = None  # for new calls
         self._open: set[SharedConnection] = set()  # includes earlier connections with calls in progress
         self._connecting: asyncio.Task[SharedConnection] | None = None
@@ -139,8 +139,8 @@ class AsyncPool(PoolBase):
         exchange, box = self.new_exchange(), AsyncMailbox()
         while (places := self.address.look(box)) is None:
             await box.wait()
-        until = dialing.connect_deadline(None)
-        made = SharedConnection(self._loop, await _dial(places, until), exchange, self._open)
+        until = dialing.connect_deadline(None, self.patient)
+        made = SharedConnection(self._loop, await _dial(places, dialing.connect_deadline(None)), exchange, self._open)
         try:
             await asyncio.wait([made.established], timeout=until - now())
             if not made.is_open:

@@ -39,8 +39,8 @@ _READS_OF_IDLE: Final = 100
 class Pool(PoolBase):
     """Makes calls to one endpoint, for any number of threads."""
 
-    def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
-        super().__init__(endpoint, tls)
+    def __init__(self, endpoint: Endpoint, tls: Tls | None = None, *, patient: bool = False) -> None:
+        super().__init__(endpoint, tls, patient=patient)
         # Weak, because an interrupt may occur before anything else references a connection.
         self._connections: set[weakref.ref[PooledConnection]] = set()
         self._idle: deque[PooledConnection] = deque()  # most recently used first
@@ -175,7 +175,7 @@ class Pool(PoolBase):
         if self.closed:  # checked once close() can see the connection
             raise ClosedError("the client was closed during the call")
         try:
-            connection.open(self.address, until)
+            connection.open(self.address, until, self.patient)
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError | Broken):
@@ -227,19 +227,19 @@ class PooledConnection:
         if not getattr(self, "closed", True):  # interrupted before anything else referenced it
             self.close()
 
-    def open(self, address: dialing.Address, until: float | None) -> None:
+    def open(self, address: dialing.Address, until: float | None, patient: bool = False) -> None:
         """Connect, and wait for the server's settings.
 
         Raises:
-            Broken, OSError: If connecting did not succeed by the deadline, or within `CONNECT_SECONDS` of the name
-                lookup.
+            Broken, OSError: If connecting did not succeed by the deadline, or within the limit of
+                `dialing.connect_deadline` after the name lookup.
         """
         while (places := address.look(self._mailbox)) is None:
             if not self._mailbox.wait(None if until is None else until - now()):
                 raise Broken(TIMED_OUT)
             self._check_aborted()
-        limit = dialing.connect_deadline(until)
-        self._dial(places, limit)
+        limit = dialing.connect_deadline(until, patient)
+        self._dial(places, dialing.connect_deadline(until))
         self.readable.register(self._socket, READABLE)
         self.send(self.exchange.preface(), limit)
         while not self.exchange.established:

@@ -15,6 +15,7 @@ import logging
 import math
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from coord._client.leases.renewal import LeaseSession
@@ -48,6 +49,14 @@ class Stage(enum.Enum):
     ENDED = "ended"
 
 
+@dataclass(slots=True, eq=False)
+class _Version:
+    """One value of a declared key, and the permanent error with which the server rejected it."""
+
+    value: bytes
+    error: CoordError | None = None
+
+
 class Declaration:
     """One declared key. `update`, `withdraw`, `subscribe` and the properties may be used from any thread.
 
@@ -61,9 +70,8 @@ class Declaration:
         shared: Whether the key outlives this process until its lease expires, so that another process can take over.
 
     Attributes:
-        stage: The key's lifecycle stage.
+        admitted: Whether the keeper has checked for other declarations of the same key.
         session: The session whose lease the key is or will be attached to.
-        error: Why the keeper gave up on the key: a permanent error, a call to `withdraw`, or client shutdown.
         last_error: The error of the last request, reported if a caller times out.
     """
 
@@ -80,24 +88,23 @@ class Declaration:
         self.key = key
         self.ttl = ttl
         self.shared = shared
-        self.stage = Stage.KEPT
+        self.admitted = False
         self.session: LeaseSession | None = None
         self._context = context
         self._owner = None if owner is None else weakref.ref(owner, partial(_wake, context))
-        self._value = value
-        self._version = 1  # incremented on each update
-        self._stored = 0  # the version that is known to be in the store under the lease of `session`
+        self._version = _Version(value)
+        self._stored: _Version | None = None  # known to be in the store under the lease of `session`
         self._pace = pace
         self._last_put = -math.inf  # when the last put was sent
         self._next_request = -math.inf
         self._in_flight = False  # one request at a time, since reordering could leave the older value
         self._late_until = -math.inf  # until then, a put that got no response may still reach the server
         self._revision = 0  # upper bound on the revisions of our acknowledged puts
-        self._farewell: bytes | None = None  # the final value, written before the deletion
-        self._farewell_due = False
+        self._withdrawals: list[bytes | None] = []  # the final value of each call to `withdraw`; the first one counts
+        self._farewell_settled = False
         self._successor: Declaration | None = None  # redeclares the same key and waits for this one
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
-        self.error: CoordError | None = None
+        self._ended_with: CoordError | None = None
         self.last_error: CoordError | None = None
         self._missing_logged = False
         self._listeners = Listeners()
@@ -109,10 +116,24 @@ class Declaration:
     # --- for the backend, in any thread
 
     @property
+    def stage(self) -> Stage:
+        """The key's lifecycle stage."""
+        if self._ended_with is not None:
+            return Stage.ENDED
+        return Stage.WITHDRAWN if self._withdrawals else Stage.KEPT
+
+    @property
+    def error(self) -> CoordError | None:
+        """Why the keeper gave up on the key: a permanent error, a call to `withdraw`, or client shutdown."""
+        if self.stage is Stage.KEPT:
+            return self._version.error
+        return self._ended_with or ClosedError("the declaration was withdrawn")
+
+    @property
     def lease(self) -> int | None:
         """The lease under which the latest value is known to be stored, or None."""
         session = self.session
-        if self._stored != self._version or session is None or session.state is LeaseState.LOST:
+        if self._stored is not self._version or session is None or session.state is LeaseState.LOST:
             return None
         return session.lease
 
@@ -124,8 +145,7 @@ class Declaration:
         Returns:
             A function that removes the callback.
         """
-        with self._context.lock:
-            return self._listeners.add(callback)
+        return self._listeners.add(callback)
 
     def update(self, value: bytes) -> None:
         """Replace the value. The keeper writes it as soon as the server is reachable and `pace` allows.
@@ -133,17 +153,14 @@ class Declaration:
         Raises:
             ClosedError: If the client was closed, or the key was withdrawn.
         """
-        with self._context.lock:
-            if self.stage is not Stage.KEPT:
-                raise self.error or ClosedError("the declaration was withdrawn")
-            put_scheduled = self._pace and self._stored != self._version and self.error is None
-            self._value = value
-            self._version += 1
-            self.error = self.last_error = None
-            if put_scheduled:
-                return  # the pending put picks up the new value, so a burst of updates wakes the keeper only once
-            self._next_request = self._last_put + self._pace
-            self._context.wake()
+        if self.stage is not Stage.KEPT:
+            raise self.error or ClosedError("the declaration was withdrawn")
+        previous, self._version = self._version, _Version(value)
+        self.last_error = None
+        if self._pace and self._stored is not previous and previous.error is None:
+            return  # the pending put picks up the new value, so a burst of updates wakes the keeper only once
+        self._next_request = self._last_put + self._pace
+        self._context.wake()
 
     def withdraw(self, farewell: bytes | None = None) -> None:
         """Delete the key. The keeper retries until the deletion is acknowledged, then sets `stage` to ENDED.
@@ -151,33 +168,37 @@ class Declaration:
         If given, `farewell` is first written as the final value, unless the lease is gone. This lets watchers
         distinguish a deliberate removal from an expired lease.
         """
-        with self._context.lock:
-            if self.stage is not Stage.KEPT:
-                return
-            # Do this first, since a signal handler may raise anywhere below. The keeper's thread waits for the lock
-            # anyway.
-            self._context.wake()
-            self._farewell = farewell
-            self._farewell_due = farewell is not None
-            self.stage = Stage.WITHDRAWN
-            self.error = ClosedError("the declaration was withdrawn")
+        if self.stage is not Stage.KEPT:
+            return
+        try:
+            self._withdrawals.append(farewell)
             self._next_request = -math.inf
             # Order matters: if done earlier, an interrupt would keep the keeper from noticing that the owner was
             # collected. If done later, the weakref callback could swallow a signal handler's exception.
             self._owner = None
             self._notify()
+            self._context.wake()
+        except BaseException:  # from a signal handler
+            self._context.wake()
+            raise
 
-    # --- for the keeper, which holds the lock
+    # --- for the keeper, in its thread
+
+    @property
+    def _farewell(self) -> bytes | None:
+        """The final value, if it has yet to be written."""
+        return self._withdrawals[0] if self._withdrawals and not self._farewell_settled else None
 
     @property
     def abandoned(self) -> bool:
         """Whether the owner was garbage collected without withdrawing the key."""
-        return self.stage is Stage.KEPT and self._owner is not None and self._owner() is None
+        owner = self._owner
+        return self.stage is Stage.KEPT and owner is not None and owner() is None
 
     @property
     def farewell_pending(self) -> bool:
         """Whether the key was withdrawn and its final value has yet to be written."""
-        if self.stage is not Stage.WITHDRAWN or not self._farewell_due or self.session is None:
+        if self.stage is not Stage.WITHDRAWN or self._farewell is None or self.session is None:
             return False
         return self.session.state is not LeaseState.LOST
 
@@ -193,7 +214,7 @@ class Declaration:
     def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
         self.session = session
-        self._stored = 0
+        self._stored = None
         self._next_request = -math.inf
 
     def replace_with(self, successor: Declaration) -> None:
@@ -210,8 +231,7 @@ class Declaration:
 
     def end(self, error: CoordError | None = None) -> None:
         """Finish because the key was deleted, belongs to another declaration, or will expire with its lease."""
-        self.stage = Stage.ENDED
-        self.error = error or ClosedError("the declaration was withdrawn")
+        self._ended_with = error or ClosedError("the declaration was withdrawn")
         self._notify()
 
     def wake_at(self) -> float:
@@ -223,7 +243,7 @@ class Declaration:
         # If it needs a session, the keeper calls `use_session` first. Until then polling would be a busy loop.
         if self.stage is Stage.ENDED or self.error is not None or self.needs_session:
             return math.inf
-        if self._stored != self._version:
+        if self._stored is not self._version:
             return self._next_request
         # The value is stored, but a late put may overwrite it. Write it again once no late put can arrive.
         return max(self._late_until, self._next_request) if self._late_until > -math.inf else math.inf
@@ -245,9 +265,10 @@ class Declaration:
         handle: Callable[..., None]
         if self.stage is Stage.KEPT:
             self._last_put = now
-            txn = Txn(then=(Put(self.key, self._value, session.lease),))
-            handle = partial(self._put_done, self._version, session)
-        elif self._farewell_due and self._farewell is not None:
+            version = self._version
+            txn = Txn(then=(Put(self.key, version.value, session.lease),))
+            handle = partial(self._put_done, version, session)
+        elif self._farewell is not None:
             txn = Txn(ours, then=(Put(self.key, self._farewell, session.lease),), otherwise=(Get(self.key),))
             handle = self._farewell_done
         else:
@@ -267,7 +288,13 @@ class Declaration:
             self._hand_over(self._successor)
 
     def _put_done(
-        self, version: int, session: LeaseSession, request: Commit, result: object, error: CoordError | None, now: float
+        self,
+        version: _Version,
+        session: LeaseSession,
+        request: Commit,
+        result: object,
+        error: CoordError | None,
+        now: float,
     ) -> None:
         if isinstance(error, (OutcomeUnknown, CallTimeout)):
             # It may still arrive after later requests.
@@ -281,14 +308,14 @@ class Declaration:
                 self._missing_logged = False
                 logger.warning("the key %r has been restored", self.key)
             self._backoff.reset()
-            self._stored = max(self._stored, version)
+            self._stored = version
             self._next_request = self._last_put + self._pace
             if request.sent >= self._late_until:
                 self._late_until = -math.inf
         elif isinstance(error, LeaseNotFound):
             session.expired(now)
         elif _is_permanent(error):
-            self.error = error
+            version.error = error
         else:
             self._next_request = now + self._backoff.next()
         if error is not None:
@@ -319,7 +346,7 @@ class Declaration:
             return
         if isinstance(result, TxnResult) and result.succeeded:
             self._revision = max(self._revision, result.header.revision)
-        self._farewell_due = False
+        self._farewell_settled = True
         self._adopt_late_put(result)
 
     def _deletion_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
@@ -339,11 +366,11 @@ class Declaration:
         if found is None or self.session is None or found.lease != self.session.lease:
             return False
         self._revision = max(self._revision, found.mod_revision)
-        self._farewell_due = self._farewell not in (None, found.value)  # the put overwrote the final value
+        self._farewell_settled = found.value == self._withdrawals[0]  # otherwise the put overwrote the final value
         return True
 
     def _notify(self) -> None:
-        self._context.callbacks.extend(self._listeners.values())
+        self._context.callbacks.extend(self._listeners.copy().values())
 
 
 def _wake(context: KeeperContext, _reference: object) -> None:

@@ -9,15 +9,16 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-import threading
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession, Phase
-from coord._client.leases.requests import KeeperContext, Request
+from coord._client.leases.requests import KeeperContext, Request, Revoke
 from coord._core.clock import now as system_clock
+from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseState
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
@@ -42,8 +43,8 @@ class Keeper:
     `on_done`, with its result (see `Request` in `coord._client.leases.requests`) or a `CoordError` whose type indicates
     whether it may have been applied. Poll again at `next_wake`, or as soon as `wake` is called.
 
-    **Threads.** `poll`, `on_done` and `close` must be called from the driver's thread. All callbacks also run there,
-    without the lock. Everything else may be called from any thread.
+    **Threads.** The methods for the driver must be called from its thread, where all callbacks also run. The others may
+    be called from any thread. No thread ever waits for another; see `KeeperContext`.
 
     Args:
         wake: Makes the driver poll. It may be called from any thread and during garbage collection, where a `Waker` is
@@ -54,7 +55,6 @@ class Keeper:
 
     Attributes:
         ledger: The client's tickets.
-        declarations: The active declarations, oldest first.
         bound: Whether requested sessions are bound to this process; see `LeaseSession.bound`.
     """
 
@@ -66,10 +66,11 @@ class Keeper:
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
     ) -> None:
-        self._context = KeeperContext(clock, wake, on_lease_lost, threading.RLock())
+        self._context = KeeperContext(clock, wake, on_lease_lost)
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
-        self.declarations: list[Declaration] = []
+        self._declarations: dict[Declaration, None] = {}
+        self._commands: deque[Callable[[], None]] = deque()  # from other threads, for the next poll
         self.ledger = Ledger(self._context)
         self.bound = True
         self._close_deadline = math.inf  # shutdown deadline; infinity while open
@@ -84,12 +85,11 @@ class Keeper:
 
     def live(self, ttl: float) -> LeaseSession | None:
         """Return the live session with this TTL, if any."""
-        seconds, now = math.ceil(ttl), self._context.clock()
-        with self._context.lock:
-            for session in self._sessions:
-                matches = session.requested_ttl == seconds and session.bound is self.bound
-                if matches and session.phase is Phase.LIVE and now < session.proven_until:
-                    return session
+        seconds = math.ceil(ttl)
+        for session in self._sessions:
+            matches = session.requested_ttl == seconds and session.bound is self.bound
+            if matches and session.state is not LeaseState.LOST:
+                return session
         return None
 
     def request_session(self, ttl: float, callback: Callable[[Outcome], None]) -> Callable[[], None]:
@@ -105,27 +105,31 @@ class Keeper:
             ClosedError: If the keeper was closed.
         """
         token = object()
-        with self._context.lock:
-            self._check_open()
-            session = self._find_or_create_session(math.ceil(ttl), self.bound)
-            if session.phase is Phase.LIVE:
-                self._context.callbacks.append(partial(callback, session))
-            else:
-                session.waiters[token] = callback
-            self._context.wake()
-        return partial(self._withdraw_request, token)
+        self._commands.append(partial(self._add_request, token, math.ceil(ttl), self.bound, callback))
+        self._check_open()  # afterwards, so that a concurrent `close` either sees the request or is seen here
+        self._context.wake()
+        return partial(self._commands.append, partial(self._withdraw_request, token))
+
+    def _add_request(self, token: object, ttl: int, bound: bool, callback: Callable[[Outcome], None]) -> None:
+        if self._close_deadline < math.inf:
+            self._context.callbacks.append(partial(callback, ClosedError("the client was closed")))
+            return
+        session = self._find_or_create_session(ttl, bound)
+        if session.phase is Phase.LIVE:
+            self._context.callbacks.append(partial(callback, session))
+        else:
+            session.waiters[token] = callback
 
     def _withdraw_request(self, token: object) -> None:
-        with self._context.lock:
-            for session in self._sessions:
-                session.waiters.pop(token, None)
+        for session in self._sessions:
+            session.waiters.pop(token, None)
 
     def _find_or_create_session(self, requested_ttl: int, bound: bool) -> LeaseSession:
         for session in self._sessions:
             matches = session.requested_ttl == requested_ttl and session.bound is bound
-            if matches and (session.phase is Phase.REQUESTED or session.state is not LeaseState.LOST):
+            if matches and not session.cause:
                 return session
-        session = LeaseSession(self._context, self._lease_ids(), requested_ttl, self._context.clock(), bound)
+        session = LeaseSession(self._context, self._lease_ids, requested_ttl, self._context.clock(), bound)
         self._sessions.append(session)
         return session
 
@@ -135,46 +139,21 @@ class Keeper:
         errors = (each.last_error for each in self._sessions if each.requested_ttl == requested_ttl)
         return next((error for error in errors if error), None)
 
-    def lease_expired(self, lease: int) -> None:
-        """Mark a session LOST, with cause "expired", because a server reported that its lease does not exist."""
-        with self._context.lock:
-            for session in self._sessions:
-                if session.lease == lease:
-                    session.expired(self._context.clock())
-            self._context.wake()
-
-    def no_server(self, error: CoordError) -> None:
-        """Report `error` to all callers waiting for a session, when no server responds and none can be started."""
-        if isinstance(error, TRANSIENT):
-            return
-        with self._context.lock:
-            for session in self._sessions:
-                if session.phase is Phase.REQUESTED:
-                    session.request_failed(error, self._context.clock())
-            self._remove_ended_sessions()
-            self._context.wake()
-
-    def lose(self, session: LeaseSession, cause: str) -> None:
-        """Abandon a session and revoke its lease."""
-        with self._context.lock:
-            session.lose(cause, self._context.clock())
-
     def lose_all(self, cause: str) -> None:
         """Abandon all sessions.
 
         The cause is "history" if the store was replaced, or "closed" if they will no longer be renewed.
         """
-        with self._context.lock:
-            for session in self._sessions:
-                session.lose(cause, self._context.clock())
+        for session in self._sessions:
+            session.mark_lost(cause)
 
     def lose_after_fork(self) -> None:
         """Drop all state in a forked child, since it belongs to the parent. No callbacks are called."""
-        self._context.lock = threading.RLock()  # a thread of the parent may have held the old lock
         self._context.wake = lambda: None
         for declaration in self.declarations:
             declaration.end(ForkedError("the parent process keeps this key; declare it again in the child"))
-        self.declarations.clear()
+        self._declarations.clear()
+        self._commands.clear()
         now = self._context.clock()
         for session in self._sessions:
             session.lose_after_fork(now)
@@ -185,8 +164,12 @@ class Keeper:
     @property
     def tickets(self) -> list[Ticket]:
         """Return a copy of the ledger's tickets, oldest first."""
-        with self._context.lock:
-            return list(self.ledger.tickets.values())
+        return list(self.ledger.tickets.copy().values())
+
+    @property
+    def declarations(self) -> list[Declaration]:
+        """Return a copy of the active declarations, oldest first."""
+        return list(self._declarations)
 
     def declare(
         self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
@@ -199,58 +182,68 @@ class Keeper:
             UsageError: If this client already maintains the key.
             ClosedError: If the keeper was closed.
         """
-        with self._context.lock:
-            self._check_open()
-            for other in self.declarations:
-                if other.key == key and other.stage is Stage.KEPT:
-                    raise UsageError(f"this client already maintains {key!r}")
-            withdrawn = [other for other in self.declarations if other.key == key and other.stage is Stage.WITHDRAWN]
-            declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
-            # Do this first, so that one of the declarations still deletes the key if a signal handler raises.
-            self.declarations.append(declaration)
-            for other in withdrawn:
-                other.replace_with(declaration)
-            self._context.wake()
-            return declaration
+        self._check_open()
+        if any(other.key == key and other.stage is Stage.KEPT for other in self.declarations):
+            raise _already_maintained(key)
+        declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
+        self._declarations[declaration] = None
+        self._context.wake()
+        return declaration
 
     # --- for the driver, in its thread
 
     def poll(self, now: float) -> list[Request]:
         """Run pending callbacks and return the requests that are due."""
         requests: list[Request] = []
-        with self._context.lock:
-            self._poll_declarations(now, requests)
-            self._end_unneeded_while_closing(now)
-            for session in self._sessions:
-                session.poll(now, requests)
-            if self._close_deadline == math.inf:
-                self.ledger.poll(now, requests)
-            self._remove_ended_sessions()
+        self._run_commands()
+        self._poll_declarations(now, requests)
+        self._end_unneeded_while_closing(now)
+        for session in self._sessions:
+            session.poll(now, requests)
+        while self._context.unused_leases:
+            # One attempt is enough: the lease has no keys, and expires by itself.
+            requests.append(Revoke(lambda *_: None, now, now + CALL_SECONDS, self._context.unused_leases.pop()))
+        if self._close_deadline == math.inf:
+            self.ledger.poll(now, requests)
+        self._remove_ended_sessions()
         self._run_callbacks()
         return requests
 
+    def no_server(self, error: CoordError) -> None:
+        """Report `error` to all callers waiting for a session, when no server responds and none can be started."""
+        if isinstance(error, TRANSIENT):
+            return
+        for session in self._sessions:
+            if session.phase is Phase.REQUESTED:
+                session.request_failed(error, self._context.clock())
+        self._remove_ended_sessions()
+
+    def lose(self, session: LeaseSession, cause: str) -> None:
+        """Abandon a session and revoke its lease."""
+        session.lose(cause, self._context.clock())
+
     def on_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a request returned by `poll`."""
-        with self._context.lock:
-            request.done(request, result, error, now)
-            self._end_unneeded_while_closing(now)
-            self._remove_ended_sessions()
+        self._run_commands()
+        request.done(request, result, error, now)
+        self._end_unneeded_while_closing(now)
+        self._remove_ended_sessions()
         self._run_callbacks()
 
     def next_wake(self) -> float | None:
         """When to poll next, or None if there is nothing to do until `wake` is called."""
-        with self._context.lock:
-            if self._context.callbacks:
-                return -math.inf
-            earliest = min((each.wake_at for each in self._sessions), default=math.inf)
-            earliest = min(earliest, self._close_deadline)
-            if self.declarations:
-                earliest = min(earliest, self._farewell_deadline)
-            if self._close_deadline == math.inf:
-                earliest = min(earliest, self.ledger.wake_at)
-            for declaration in self.declarations:
-                earliest = min(earliest, -math.inf if self._lacks_session(declaration) else declaration.wake_at())
-            self._context.next_poll = earliest
+        self._context.next_poll = math.inf  # work that is added from now on may be missed below, so it must wake us
+        if self._context.callbacks or self._context.unused_leases:
+            return -math.inf
+        earliest = min((each.wake_at for each in self._sessions), default=math.inf)
+        earliest = min(earliest, self._close_deadline)
+        if self._declarations:
+            earliest = min(earliest, self._farewell_deadline)
+        if self._close_deadline == math.inf:
+            earliest = min(earliest, self.ledger.wake_at)
+        for declaration in self.declarations:
+            earliest = min(earliest, -math.inf if self._lacks_session(declaration) else declaration.wake_at())
+        self._context.next_poll = earliest
         return earliest if earliest < math.inf else None
 
     def close(self, deadline: float) -> None:
@@ -260,25 +253,26 @@ class Keeper:
         storing the final values of declared keys. Otherwise a member that left while the server was slow would appear
         to have crashed.
         """
-        with self._context.lock:
-            if self._close_deadline < math.inf:
-                return
-            self._close_deadline = deadline
-            now = self._context.clock()
-            self._farewell_deadline = now + (deadline - now) / 2
-            self._end_unneeded_while_closing(now)
-            self._remove_ended_sessions()
+        if self._close_deadline < math.inf:
+            return
+        self._close_deadline = deadline
+        self._run_commands()
+        now = self._context.clock()
+        self._farewell_deadline = now + (deadline - now) / 2
+        self._end_unneeded_while_closing(now)
+        self._remove_ended_sessions()
         self._run_callbacks()
 
     @property
     def closed(self) -> bool:
         """Whether shutdown has completed or timed out."""
-        with self._context.lock:
-            if self._close_deadline == math.inf:
-                return False
-            return not self._sessions or self._context.clock() >= self._close_deadline
+        if self._close_deadline == math.inf:
+            return False
+        return not self._sessions or self._context.clock() >= self._close_deadline
 
-    # --- under the lock
+    def _run_commands(self) -> None:
+        while self._commands:
+            self._commands.popleft()()
 
     def _check_open(self) -> None:
         if self._close_deadline < math.inf:
@@ -291,7 +285,7 @@ class Keeper:
         for declaration in self.declarations:
             if now >= self._farewell_deadline or not declaration.farewell_pending:
                 declaration.end(ClosedError("the client was closed"))
-        self.declarations = [each for each in self.declarations if each.stage is not Stage.ENDED]
+        self._remove_ended_declarations()
         needed = [each.session for each in self.declarations]
         for session in self._sessions:
             if session not in needed:
@@ -302,9 +296,13 @@ class Keeper:
         return declaration.needs_session and not any(declaration in each.waiters for each in self._sessions)
 
     def _poll_declarations(self, now: float, requests: list[Request]) -> None:
-        for declaration in self.declarations:
+        declarations = self.declarations
+        for declaration in declarations:
             if declaration.abandoned:
                 declaration.withdraw()
+            if not declaration.admitted:
+                self._admit(declaration, declarations)
+        for declaration in declarations:
             if declaration.needs_session:
                 session = self._find_or_create_session(math.ceil(declaration.ttl), not declaration.shared)
                 if session.phase is Phase.LIVE:
@@ -314,7 +312,21 @@ class Keeper:
                     if session.last_error is not None and session.last_error is not declaration.last_error:
                         declaration.request_failed(session.last_error)
             declaration.poll(now, requests)
-        self.declarations = [each for each in self.declarations if each.stage is not Stage.ENDED]
+        self._remove_ended_declarations()
+
+    def _admit(self, declaration: Declaration, declarations: list[Declaration]) -> None:
+        """Let a new declaration take over from earlier ones of the same key."""
+        for other in [each for each in declarations if each.key == declaration.key and each.admitted]:
+            if other.stage is Stage.KEPT:  # two threads declared the key at the same time
+                declaration.end(_already_maintained(declaration.key))
+            elif other.stage is Stage.WITHDRAWN and declaration.stage is Stage.KEPT:
+                other.replace_with(declaration)
+        declaration.admitted = True
+
+    def _remove_ended_declarations(self) -> None:
+        for declaration in self.declarations:
+            if declaration.stage is Stage.ENDED:
+                del self._declarations[declaration]
 
     def _remove_ended_sessions(self) -> None:
         """Remove GONE sessions, and request replacements for callers still waiting on a lost one."""
@@ -336,3 +348,7 @@ class Keeper:
                 callback()
             except (Exception, SystemExit):  # a failing on_lost callback must not stop lease renewal
                 logger.exception("a keeper callback failed")
+
+
+def _already_maintained(key: bytes) -> UsageError:
+    return UsageError(f"this client already maintains {key!r}")

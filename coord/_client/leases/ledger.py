@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import enum
+import itertools
 import math
 import weakref
-from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 
 from coord._client.leases.renewal import LeaseSession, Phase
@@ -15,7 +16,8 @@ from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commi
 from coord.errors import CoordError
 from coord.ops import Delete, Txn
 
-DELETE_SECONDS = 2.0  # timeout for each deletion by the keeper
+DELETE_SECONDS = 10.0  # timeout for each deletion by the keeper
+DELETE_INTERVAL = 2.0  # seconds before another deletion is sent next to a slow one
 BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
 
 CONFIRM_FIRST = 0.1  # seconds before repeating a deletion, in case a claim arrives late
@@ -44,8 +46,10 @@ class Ledger:
     still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
     name, at 22 ns each. Without reuse, acquiring a lock would be 2 ms slower after 100,000 acquisitions.
 
-    **Threads.** The backend calls the first group of methods from any thread, and they acquire the keeper's lock. The
-    keeper calls the second group with the lock held.
+    **Threads.** The backend calls the first group of methods from any thread, and the keeper calls the second. There
+    is no mutex (see `KeeperContext`), so the order of statements matters. A key is reused only after its ticket was
+    removed and `several_deletions` is still false. Whoever sends another deletion does the opposite: it sets
+    `several_deletions`, and then checks that the ticket has not been removed. At least one of them sees the other.
 
     Attributes:
         tickets: All tickets by key, oldest first.
@@ -53,38 +57,36 @@ class Ledger:
 
     def __init__(self, context: KeeperContext) -> None:
         self._context = context
-        self._serial = 0
+        self._serials = itertools.count(1)
         self.tickets: dict[bytes, Ticket] = {}
         self._deleting: dict[bytes, Ticket] = {}  # keys for the keeper to delete, including repeat deletions
-        self._limited: dict[bytes, Ticket] = {}  # tickets with an expiry time
-        self._reusable: dict[bytes, list[bytes]] = {}  # reusable keys, by prefix
-        self._collected: deque[bytes] = deque()  # keys of tickets whose holder was garbage collected
+        self._limited: dict[Ticket, None] = {}  # tickets with an expiry time
+        self._reusable: OrderedDict[bytes, list[bytes]] = OrderedDict()  # reusable keys, by prefix
+        self._collected: deque[Ticket] = deque()  # tickets whose holder was garbage collected
         self._backoff = Backoff(first=0.1, limit=2.0)
 
     # --- for the backend, in any thread
 
     def new_ticket(self, session: LeaseSession, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
         """Create a ticket for a key under `name`; see `coord._core.backend.Backend.ticket`."""
-        with self._context.lock:
-            prefix = b"%s/%x-" % (name, session.lease)
-            reusable = self._reusable.get(prefix) if again else None
-            if reusable:
-                key = reusable.pop()
-            else:
-                self._serial += 1
-                key = b"%s%x" % (prefix, self._serial)
-            ticket = self.tickets[key] = Ticket(self, session, key, prefix if again else None)
-            if holder is not None:
-                self.hold(ticket, holder)
-            return ticket
+        prefix = b"%s/%x-" % (name, session.lease)
+        reusable = self._reusable.get(prefix) if again else None
+        try:
+            key = reusable.pop() if reusable else None
+        except IndexError:  # another thread took the last one
+            key = None
+        key = key or b"%s%x" % (prefix, next(self._serials))
+        ticket = self.tickets[key] = Ticket(self, session, key, prefix if again else None)
+        if holder is not None:
+            self.hold(ticket, holder)
+        return ticket
 
     def begin_claim(self, ticket: Ticket, give_up: float) -> None:
         """Must be called before each claim is sent. The sender gives up at `give_up`."""
-        with self._context.lock:
-            ticket.claimed = True
-            # A claim may be retried while an earlier attempt is in flight. A response to one does not settle the other.
-            ticket.late_until = max(ticket.late_until, ticket.pending_until)
-            ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
+        ticket.claimed = True
+        # A claim may be retried while an earlier attempt is in flight. A response to one does not settle the other.
+        ticket.late_until = max(ticket.late_until, ticket.pending_until)
+        ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
     def end_claim(self, ticket: Ticket) -> None:
         """Record that the last claim got a response or was definitely not applied, so it is no longer in flight."""
@@ -92,22 +94,24 @@ class Ledger:
 
     def hold(self, ticket: Ticket, guard: object) -> None:
         """Transfer the ticket to `guard`, which is weakly referenced. Collecting `guard` releases the ticket."""
-        with self._context.lock:
-            ticket.owner = TicketOwner.GUARD
-            ticket.holder = weakref.ref(guard, partial(self._on_collected, ticket.key))
+        ticket.owner = TicketOwner.GUARD
+        ticket.holder = weakref.ref(guard, partial(self._on_collected, ticket))
 
     def limit(self, ticket: Ticket, expires_at: float, on_expiry: Callable[[], None]) -> bool:
         """Expire the ticket at `expires_at`, then call `on_expiry` on the keeper's thread.
 
         A new limit replaces the previous one. Returns False if the guard no longer owns the ticket.
         """
-        with self._context.lock:
-            if ticket.owner is not TicketOwner.GUARD or ticket.expires_at <= self._context.clock():
-                return False
-            ticket.expires_at, ticket.on_expiry = expires_at, on_expiry
-            self._limited[ticket.key] = ticket
-            self._context.poll_by(expires_at)
-            return True
+        previous = ticket.expires_at
+        if ticket.owner is not TicketOwner.GUARD or previous <= self._context.clock():
+            return False
+        ticket.on_expiry, ticket.expires_at = on_expiry, expires_at
+        in_time = self._context.clock() < previous  # otherwise the keeper may have acted on the previous limit
+        if not in_time:
+            ticket.expires_at = previous
+        self._limited[ticket] = None
+        self._context.poll_by(ticket.expires_at)
+        return in_time
 
     def release(self, ticket: Ticket, delete_at: float) -> bool:
         """Release the ticket. Starting at `delete_at`, the keeper retries deleting its key until acknowledged.
@@ -115,35 +119,33 @@ class Ledger:
         Returns True if the key may exist, in which case the caller should try to delete it before `delete_at`. See
         `deleted`.
         """
-        with self._context.lock:
-            if ticket.owner is TicketOwner.NOBODY:
-                return False
-            if ticket.owner is TicketOwner.KEEPER:
-                # Two threads released the same lock. Reusing its key would hand it to two callers.
-                ticket.several_deletions = True
-            ticket.on_expiry = None
-            self._limited.pop(ticket.key, None)
-            if not ticket.claimed or ticket.session.phase is Phase.GONE:
-                self._remove(ticket)
-                return False
-            # Clear the holder last, so that garbage collection still releases the ticket after an interrupt.
-            ticket.delete_at = delete_at
-            self._deleting[ticket.key] = ticket
-            ticket.owner = TicketOwner.KEEPER
-            ticket.holder = None
-            self._context.poll_by(delete_at)
-            return True
+        if next(ticket.releases):
+            # Two threads released the same lock. Reusing its key would hand it to two callers.
+            ticket.several_deletions = True
+        if ticket.owner is TicketOwner.NOBODY:
+            return False
+        ticket.on_expiry = None
+        self._limited.pop(ticket, None)
+        if not ticket.claimed or ticket.session.phase is Phase.GONE:
+            self._remove(ticket)
+            return False
+        # Clear the holder last, so that garbage collection still releases the ticket after an interrupt.
+        ticket.delete_at = delete_at
+        self._deleting[ticket.key] = ticket
+        ticket.owner = TicketOwner.KEEPER
+        ticket.holder = None
+        self._context.poll_by(delete_at)
+        return True
 
     def deleted(self, ticket: Ticket, sent: float) -> None:
         """Record that a deletion sent at `sent` was acknowledged."""
-        with self._context.lock:
-            late_until = max(ticket.late_until, ticket.pending_until)
-            if sent >= late_until:
-                self._remove(ticket)
-            if late_until > -math.inf:
-                self._repeat_deletion(ticket, sent, late_until)
-            elif ticket.reuse_prefix is not None and not ticket.several_deletions:
-                self._allow_reuse(ticket.reuse_prefix, ticket.key)
+        late_until = max(ticket.late_until, ticket.pending_until)
+        if sent >= late_until:
+            self._remove(ticket)
+        if late_until > -math.inf:
+            self._repeat_deletion(ticket, sent, late_until)
+        elif ticket.reuse_prefix is not None and not ticket.several_deletions:
+            self._allow_reuse(ticket.reuse_prefix, ticket.key)
 
     def _repeat_deletion(self, ticket: Ticket, sent: float, late_until: float) -> None:
         """Schedule another deletion, since a claim may arrive after this one.
@@ -163,14 +165,14 @@ class Ledger:
         keys = self._reusable.get(prefix)
         if keys is None:
             if len(self._reusable) >= REUSE_NAMES:
-                del self._reusable[next(iter(self._reusable))]
+                self._reusable.popitem(last=False)
             keys = self._reusable[prefix] = []
         if len(keys) < REUSE_KEYS:
             keys.append(key)
 
-    def _on_collected(self, key: bytes, _reference: object) -> None:
+    def _on_collected(self, ticket: Ticket, _reference: object) -> None:
         # Garbage collection can interrupt any method here, so this only appends, which is atomic.
-        self._collected.append(key)
+        self._collected.append(ticket)
         self._context.wake()
 
     def _remove(self, ticket: Ticket) -> None:
@@ -178,45 +180,47 @@ class Ledger:
         ticket.holder = None
         self.tickets.pop(ticket.key, None)
         self._deleting.pop(ticket.key, None)
-        self._limited.pop(ticket.key, None)
+        self._limited.pop(ticket, None)
 
-    # --- for the keeper, which holds the lock
+    # --- for the keeper, in its thread
 
     def remove_session(self, session: LeaseSession) -> None:
         """Drop the tickets of a session whose lease is gone, along with its keys."""
-        for ticket in [*self.tickets.values(), *self._deleting.values()]:
+        for ticket in [*self.tickets.copy().values(), *self._deleting.copy().values()]:
             if ticket.session is session:
                 self._remove(ticket)
         lease = b"/%x-" % session.lease
-        for prefix in [each for each in self._reusable if each.endswith(lease)]:
-            del self._reusable[prefix]
+        for prefix in list(self._reusable):
+            if prefix.endswith(lease):
+                self._reusable.pop(prefix, None)
 
     @property
     def wake_at(self) -> float:
         """When `poll` next has work to do, or infinity."""
         if self._collected:
             return -math.inf
-        due = min((ticket.delete_at for ticket in self._deleting.values()), default=math.inf)
-        return min([due, *(ticket.expires_at for ticket in self._limited.values())])
+        due = min((ticket.delete_at for ticket in self._deleting.copy().values()), default=math.inf)
+        return min([due, *(ticket.expires_at for ticket in self._limited.copy())])
 
     def poll(self, now: float, requests: list[Request]) -> None:
         """Release expired tickets and those of collected guards, and issue the deletions that are due."""
         while self._collected:
-            ticket = self.tickets.get(self._collected.popleft())
-            if ticket is not None and ticket.owner is TicketOwner.GUARD:
+            ticket = self._collected.popleft()
+            if ticket.owner is TicketOwner.GUARD:
                 self.release(ticket, now)
-        for ticket in [each for each in self._limited.values() if each.expires_at <= now]:
-            if ticket.on_expiry is not None:
-                self._context.callbacks.append(ticket.on_expiry)
+        for ticket in [each for each in self._limited.copy() if each.expires_at <= now]:
+            self._limited.pop(ticket, None)
+            if (on_expiry := ticket.on_expiry) is not None:
+                self._context.callbacks.append(on_expiry)
             self.release(ticket, now)
-        due = [each for each in self._deleting.values() if each.delete_at <= now]
-        for start in range(0, len(due), BATCH_LIMIT):
-            batch = due[start : start + BATCH_LIMIT]
-            deadline = now + DELETE_SECONDS
-            for ticket in batch:
-                ticket.delete_at = deadline + 1.0
-                ticket.several_deletions = True
-            requests.append(Commit(self.done, now, deadline, Txn(then=tuple(Delete(each.key) for each in batch))))
+        due = [each for each in self._deleting.copy().values() if each.delete_at <= now]
+        for ticket in due:
+            ticket.delete_at = now + DELETE_INTERVAL
+            ticket.several_deletions = True
+        deletions = [Delete(each.key) for each in due if self._deleting.get(each.key) is each]
+        for start in range(0, len(deletions), BATCH_LIMIT):
+            txn = Txn(then=tuple(deletions[start : start + BATCH_LIMIT]))
+            requests.append(Commit(self.done, now, now + DELETE_SECONDS, txn, slow_at=now + DELETE_INTERVAL))
 
     def done(self, request: Commit, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a deletion."""
@@ -229,7 +233,7 @@ class Ledger:
                 continue
             if error is None:
                 self.deleted(ticket, request.sent)
-            else:
+            elif now < request.slow_at:  # otherwise another attempt has taken over
                 ticket.delete_at = now + pause
 
 
@@ -253,6 +257,7 @@ class Ticket:
         claimed: Whether a claim was sent.
         pending_until: The latest time the last claim can reach the server.
         late_until: The latest time an earlier claim that got no response can reach the server.
+        releases: Counts the calls of `Ledger.release`, atomically.
         several_deletions: Whether multiple deletions were sent. One may arrive after another was acknowledged.
         confirm_pause: Seconds before an acknowledged deletion is repeated, if a claim may arrive late.
         delete_at: When the keeper deletes the key next.
@@ -269,6 +274,7 @@ class Ticket:
     claimed: bool = False
     pending_until: float = -math.inf
     late_until: float = -math.inf
+    releases: Iterator[int] = field(default_factory=itertools.count)
     several_deletions: bool = False
     confirm_pause: float = CONFIRM_FIRST
     delete_at: float = math.inf

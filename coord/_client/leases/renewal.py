@@ -6,6 +6,8 @@ requests that are due, and `done` with their results.
 The local clock decides whether the lease is still valid. The TTL counts from when the last acknowledged renewal was
 *sent*. The server started counting later, so a lease that is HELD here also exists there, provided that the clocks
 drift apart by less than the safety margin.
+
+A slow request is not abandoned. Another attempt is sent next to it, and a response to any of them counts.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import enum
 import math
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from coord._client.leases.requests import Backoff, Grant, KeeperContext, Renew, Request, Revoke
 from coord._core.error_groups import TRANSIENT
@@ -25,8 +28,8 @@ from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, Outc
 MARGIN_FRACTION = 0.05  # fraction of the TTL; a clock that is off by 5% breaks locks in other ways too
 MARGIN_LIMIT = 2.0  # seconds
 UNSURE_FRACTION = 2 / 3  # fraction of the TTL; by then, renewal has been failing for a sixth of the TTL
-ATTEMPT_LIMIT = 5.0  # seconds per attempt, so a hung endpoint is abandoned quickly even with a long TTL
-REPORT_SLACK = 1.0  # seconds past a request's deadline by which the driver must report its result
+INTERVAL_LIMIT = 5.0  # seconds between attempts, so that a hung endpoint is bypassed quickly even with a long TTL
+TIMEOUT_RANGE = (5.0, 30.0)  # an attempt times out after one TTL, but within these limits in seconds
 
 
 class Phase(enum.Enum):
@@ -42,7 +45,7 @@ class LeaseSession:
     """See `coord._core.backend.Session`. May be used from any thread.
 
     Attributes:
-        lease: The lease ID.
+        lease: The lease ID. It changes with each attempt until the lease is granted.
         phase: The current phase, used by the keeper and the ledger.
         proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
         ttl: The granted TTL in seconds.
@@ -53,20 +56,24 @@ class LeaseSession:
         last_error: Why the last request failed, for use in timeout errors.
     """
 
-    def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float, bound: bool = True) -> None:
+    def __init__(
+        self, context: KeeperContext, lease_ids: Callable[[], int], requested_ttl: int, now: float, bound: bool = True
+    ) -> None:
         self._context = context
-        self.lease = lease
+        self._lease_ids = lease_ids
+        self.lease = 0
         self.requested_ttl = requested_ttl
         self.bound = bound
         self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
         self.phase = Phase.REQUESTED
         self.ttl = float(requested_ttl)
-        self._cause = ""
-        self._next_request = now  # when the in-flight request is considered failed
+        self._causes: list[str] = []  # any thread may append, and the first cause counts
+        self._next_request = now
+        self._latest: Request | None = None  # the newest attempt, until it fails or any attempt succeeds
+        self._acknowledged = -math.inf  # when the newest acknowledged grant or renewal was sent
         self.proven_until = -math.inf
         self._unsure_from = -math.inf
-        self._grant_in_flight = False  # a grant was sent and its outcome is unknown
         self._must_confirm = False  # the grant response was so late that a renewal must confirm the lease
         self._listeners = Listeners()
         self._backoff = Backoff(first=min(0.1, requested_ttl / 20), limit=min(1.0, requested_ttl / 8))
@@ -82,27 +89,33 @@ class LeaseSession:
 
         A suspended process therefore sees LOST as soon as it resumes, before its keeper has run.
         """
-        # No lock is needed: `_unsure_from` only grows while the session is live, and is minus infinity afterwards.
         now = self._context.clock()
+        if self.phase is not Phase.LIVE or self._causes:
+            return LeaseState.LOST
         if now < self._unsure_from:
             return LeaseState.HELD
-        with self._context.lock:
-            self._check_expiry(now)
-            if self.phase is not Phase.LIVE:
-                return LeaseState.LOST
-            return LeaseState.HELD if now < self._unsure_from else LeaseState.UNSURE
+        if now < self.proven_until:
+            return LeaseState.UNSURE
+        self.mark_lost("unreachable")  # so that a response that is being handled right now cannot undo the loss
+        return LeaseState.LOST
 
     @property
     def cause(self) -> str:
         """Why the lease was lost, or an empty string."""
         return self._cause if self.state is LeaseState.LOST else ""
 
+    @property
+    def _cause(self) -> str:
+        return self._causes[0] if self._causes else ""
+
     def remaining(self) -> float:
         """Return the seconds for which the lease is guaranteed to be valid, or 0 if it is lost."""
-        now = self._context.clock()
-        with self._context.lock:
-            self._check_expiry(now)
-            return max(0.0, self.proven_until - now)
+        return 0.0 if self.state is LeaseState.LOST else max(0.0, self.proven_until - self._context.clock())
+
+    def mark_lost(self, cause: str) -> None:
+        """Make the state LOST immediately. The keeper's thread then calls `lose`."""
+        self._causes.append(cause)
+        self._context.wake()
 
     def check(self) -> None:
         """Check that the lease is still valid.
@@ -110,8 +123,7 @@ class LeaseSession:
         Raises:
             LeaseLost: If it was lost.
         """
-        # Fast path, as in `state`: acquiring and releasing a lock needs only this comparison.
-        if self._context.clock() >= self._unsure_from and self.state is LeaseState.LOST:
+        if self.state is LeaseState.LOST:
             raise self.loss()
 
     def loss(self) -> LeaseLost:
@@ -129,16 +141,13 @@ class LeaseSession:
         Returns:
             A function that removes the callback.
         """
-        with self._context.lock:
-            now = self._context.clock()
-            if now >= self.proven_until:
-                self._check_expiry(now)
-            if self.phase is Phase.LIVE or self.phase is Phase.REQUESTED:
-                return self._listeners.add(callback)
-        callback()
-        return lambda: None
+        remove: Callable[[], Any] = self._listeners.add(callback)
+        # Whoever removes the callback calls it, this thread or the keeper's.
+        if self.state is LeaseState.LOST and self._causes and remove():
+            callback()
+        return remove
 
-    # --- for the keeper, which holds the lock
+    # --- for the keeper, in its thread
 
     @property
     def wake_at(self) -> float:
@@ -154,63 +163,64 @@ class LeaseSession:
         self._check_expiry(now)
         if now < self.wake_at:
             return
-        if self._grant_in_flight:
-            self._abandon_grant(now)
         request = self._new_request(now)
-        self._next_request = request.deadline + REPORT_SLACK
+        interval = min(max(0.25 if isinstance(request, Renew) else 1.0, self.ttl / 8), INTERVAL_LIMIT)
+        self._latest = request
+        self._next_request = request.slow_at = now + interval
         requests.append(request)
 
     def _new_request(self, now: float) -> Request:
-        seconds = min(max(0.25, self.ttl / 8), ATTEMPT_LIMIT)
+        deadline = now + min(max(self.ttl, TIMEOUT_RANGE[0]), TIMEOUT_RANGE[1])
         if self.phase is Phase.LOST:
-            return Revoke(self.done, now, now + max(1.0, seconds), self.lease)
-        if self.phase is Phase.REQUESTED and not self._must_confirm:
-            self._grant_in_flight = True
-            return Grant(self.done, now, now + max(1.0, seconds), self.lease, self.requested_ttl, self.bound)
-        return Renew(self.done, now, now + seconds, self.lease, self.bound)
+            return Revoke(self.done, now, deadline, self.lease)
+        if self._awaits_grant:
+            # Each ID is requested only once. A second grant for the same ID could arrive after the lease had expired or
+            # been revoked and resurrect it, along with the key of a late claim that no caller expects.
+            self.lease = self._lease_ids()
+            return Grant(self.done, now, deadline, self.lease, self.requested_ttl, self.bound)
+        return Renew(self.done, now, deadline, self.lease, self.bound)
+
+    @property
+    def _awaits_grant(self) -> bool:
+        return self.phase is Phase.REQUESTED and not self._must_confirm
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a request. Results may arrive late and out of order."""
         self._check_expiry(now)
         if isinstance(request, Revoke):
-            self._revoke_done(error, now)
-        elif self.phase not in (Phase.REQUESTED, Phase.LIVE):
-            pass  # A lost session stays lost, regardless of any late response.
+            self._revoke_done(request, error, now)
         elif isinstance(request, Grant):
             self._grant_done(request, result, error, now)
+        elif self.phase not in (Phase.REQUESTED, Phase.LIVE):
+            pass  # A lost session stays lost, regardless of any late response.
         elif error is None and isinstance(result, int) and result > 0:
             self._renewed(request.sent, result, now)
         elif error is None or isinstance(error, LeaseNotFound):
             self.expired(now)
-        else:
+        elif request is self._latest:
             self.request_failed(error, now)
 
-    def _grant_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        if isinstance(error, OutcomeUnknown):
-            self._abandon_grant(now)
-            return
-        self._grant_in_flight = False
-        if error is None and isinstance(result, LeaseGrant):
+    def _grant_done(self, request: Grant, result: object, error: CoordError | None, now: float) -> None:
+        if self._awaits_grant and isinstance(result, LeaseGrant):
+            self.lease = request.lease
             self._renewed(request.sent, result.ttl, now)
-        elif isinstance(error, RequestRefused) and error.text == statuses.LEASE_EXISTS.text:
-            self.expired(now)  # Another client is using this ID. The keeper requests a lease with a new one.
-        elif error is not None:
+            return
+        if error is None or isinstance(error, OutcomeUnknown):
+            self._context.unused_leases.append(request.lease)
+        if error is None or not self._awaits_grant:
+            return
+        if isinstance(error, RequestRefused) and error.text == statuses.LEASE_EXISTS.text:
+            self._latest, self._next_request = None, now + self._backoff.next()  # another client is using this ID
+        elif request is self._latest:
             self.request_failed(error, now)
-
-    def _abandon_grant(self, now: float) -> None:
-        """Abandon this lease ID because the grant got no response. The keeper requests another if a caller is waiting.
-
-        Each ID is requested only once. A second grant for the same ID could arrive after the lease had expired or been
-        revoked and resurrect it, along with the key of a late claim that no caller expects.
-        """
-        self.last_error = self.last_error or OutcomeUnknown("no response to the lease grant")
-        self._grant_in_flight = False
-        self.phase = Phase.LOST
-        self._cause = "unanswered"
-        self._next_request = now
+        else:
+            self.last_error = error
 
     def _renewed(self, sent: float, ttl: int, now: float) -> None:
         """Record that the server granted or renewed the lease for `ttl` seconds, for a request sent at `sent`."""
+        if sent < self._acknowledged:
+            return
+        self._acknowledged, self._latest = sent, None
         if now >= sent + ttl - safety_margin(ttl):
             # The response took so long that the lease may already have expired. Confirm it with a renewal.
             self._must_confirm = True
@@ -228,11 +238,11 @@ class LeaseSession:
 
     def request_failed(self, error: CoordError, now: float) -> None:
         """Handle a failed request, or a server that is unreachable and cannot be started."""
-        self.last_error = error
+        self.last_error, self._latest = error, None
         self._next_request = now + self._backoff.next()
         if self.phase is Phase.REQUESTED and not isinstance(error, TRANSIENT):
+            self._causes.append("refused")
             self.phase = Phase.GONE
-            self._cause = "refused"
             # Declared keys keep waiting, and the next session inherits them along with the backoff. If each requested a
             # new session instead, there would be no backoff, and a single registration with an outdated password could
             # saturate an etcd server.
@@ -240,16 +250,12 @@ class LeaseSession:
             self._notify_waiters(error)
             self.waiters.update(declarations)
 
-    def _revoke_done(self, error: CoordError | None, now: float) -> None:
-        if self.phase is not Phase.LOST:
-            return
-        if error is None or isinstance(error, LeaseNotFound) or self._cause == "unanswered":
-            # A lease whose grant got no response has no keys. One attempt is enough; if the lease exists, it will
-            # expire.
+    def _revoke_done(self, request: Revoke, error: CoordError | None, now: float) -> None:
+        if error is None or isinstance(error, LeaseNotFound):
             self.phase = Phase.GONE
-            return
-        self.last_error = error
-        self._next_request = now + self._backoff.next()
+        elif request is self._latest:
+            self.last_error = error
+            self._next_request = now + self._backoff.next()
 
     def expired(self, now: float) -> None:
         """Record that the server has no such lease. This is final, since each ID is requested only once.
@@ -258,7 +264,7 @@ class LeaseSession:
         """
         if self.phase is Phase.LIVE:
             self.lose("expired", now)
-        self._cause = self._cause or "expired"
+        self._causes.append("expired")
         self.phase = Phase.GONE
 
     def take_over(self, failed: LeaseSession, now: float) -> None:
@@ -277,17 +283,17 @@ class LeaseSession:
         if self.phase not in (Phase.REQUESTED, Phase.LIVE):
             return
         was_live = self.phase is Phase.LIVE
-        may_exist = was_live or self._grant_in_flight or self._must_confirm
+        may_exist = was_live or self._must_confirm or self._latest is not None
+        self._causes.append(cause)
+        cause = self._cause
         self.phase = Phase.LOST if may_exist else Phase.GONE
-        self._cause = cause
         callbacks = self._context.callbacks
         if was_live and cause not in ("closed", "forked"):
             callbacks.append(partial(self._context.on_lease_lost, self.loss()))
         self.proven_until = self._unsure_from = -math.inf
         self._next_request = now
         self._backoff.reset()
-        callbacks.extend(self._listeners.values())
-        self._listeners.clear()
+        callbacks.extend(filter(None, [self._listeners.pop(token, None) for token in self._listeners.copy()]))
         self._notify_waiters(ClosedError("the client was closed") if cause == "closed" else self.loss())
         self._context.wake()
 
@@ -301,8 +307,10 @@ class LeaseSession:
         self.phase = Phase.GONE
 
     def _check_expiry(self, now: float) -> None:
-        if self.phase is Phase.LIVE and now >= self.proven_until:
-            self.lose("unreachable", now)
+        if self.phase is Phase.LIVE and self._cause == "expired":
+            self.expired(now)
+        elif self._causes or (self.phase is Phase.LIVE and now >= self.proven_until):
+            self.lose("unreachable", now)  # an earlier cause takes precedence
 
     def _notify_waiters(self, outcome: LeaseSession | CoordError) -> None:
         callbacks = [callback for callback in self.waiters.values() if callback is not None]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,24 +18,28 @@ SERVER_REQUEST_TIMEOUT = 7.0  # seconds after which etcd drops a proposal: 5 plu
 class KeeperContext:
     """Shared by the keeper, its ledger, its sessions and its declarations.
 
+    There is no mutex. An exception from a signal handler can leave one locked on Python 3.14, which would stop all
+    renewals. Other threads make only changes that are valid after every single step, and leave the rest to the keeper's
+    thread. For the same reason, shared containers are copied before they are iterated.
+
     Attributes:
-        lock: A reentrant lock that guards every change.
         clock: The clock used to measure leases.
         wake: Makes the keeper's thread poll. May be called from any thread and during garbage collection.
         next_poll: When the keeper's thread polls next unless it is woken.
-        callbacks: Callbacks to be called on the keeper's thread, without the lock.
+        callbacks: Callbacks to be called on the keeper's thread.
+        unused_leases: Leases that may have been granted, but will never have keys.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
     """
 
     clock: Callable[[], float]
     wake: Callable[[], None]
     on_lease_lost: Callable[[LeaseLost], None]
-    lock: AbstractContextManager[object]
     next_poll: float = math.inf
     callbacks: deque[Callable[[], None]] = field(default_factory=deque)
+    unused_leases: list[int] = field(default_factory=list)
 
     def poll_by(self, instant: float) -> None:
-        """Wake the keeper's thread if it would otherwise sleep past `instant`. The caller holds the lock.
+        """Wake the keeper's thread if it would otherwise sleep past `instant`. Record the work first.
 
         Unnecessary wakeups are expensive: each takes the GIL from the caller in the middle of releasing a lock. Two of
         them slowed a lock cycle by 20%.
@@ -72,11 +75,13 @@ class Request:
         done: Called with this request, its result, its error and the current time.
         sent: When the request was handed to the driver, which is no later than when it was actually sent.
         deadline: When to give up.
+        slow_at: When the keeper sends another attempt next to this one, which should go to a different endpoint.
     """
 
     done: Callable[[Any, Any, CoordError | None, float], None]
     sent: float
     deadline: float
+    slow_at: float = field(default=math.inf, kw_only=True)
 
 
 @dataclass(slots=True, eq=False)

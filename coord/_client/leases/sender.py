@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection.history import History
 from coord._client.settings import Settings
 from coord._core import clock
 from coord._wire import methods, status
 from coord._wire.statuses import Status
-from coord.errors import CoordError, RequestError, Unavailable
+from coord.errors import CallTimeout, CoordError, RequestError, Unavailable
 
 T = TypeVar("T")
 
@@ -24,7 +26,7 @@ INLINE_SECONDS: Final = 1.0
 """Timeout for a request sent from the keeper's own thread, where it blocks everything else."""
 
 WRITES_MAX: Final = 16
-"""Maximum number of requests in flight, excluding renewals."""
+"""Maximum number of requests in flight, excluding grants and renewals."""
 
 REVIVE_SECONDS: Final = 10.0
 
@@ -35,11 +37,18 @@ Done = Callable[[Any, CoordError | None], None]
 """Called once, in any thread, with a request's result or error. Must not block."""
 
 
+class _InFlight(NamedTuple):
+    endpoint: Endpoint
+    started: float
+    slow_at: float
+
+
 class RequestSender:
     """Sends a keeper's requests in worker threads, so that they do not block each other.
 
     The connection selects the endpoint, logs in and reads the response. It is not shared with the client's calls. Each
-    request is attempted once, because the keeper handles retries.
+    request is attempted once, because the keeper handles retries. While a request is slow, further ones avoid its
+    endpoint.
 
     Args:
         settings: The endpoints and credentials.
@@ -51,16 +60,17 @@ class RequestSender:
     def __init__(
         self, settings: Settings, history: History, revive: Revive | None, on_no_server: Callable[[CoordError], None]
     ) -> None:
-        self._connection = Connection(settings, history, unreachable=revive)
+        self._connection = Connection(settings, history, unreachable=revive, patient=True)
+        self._in_flight: set[_InFlight] = set()
         self._on_no_server = on_no_server
         # A slow disk delays all writes, but must not delay renewals.
         self._renewals, self._writes = _Workers(None), _Workers(WRITES_MAX)
 
-    def send(self, call: Call[T], deadline: float, done: Done) -> None:
-        """Start one attempt, with `deadline` on the `coord._core.clock.now` clock. Not thread-safe."""
-        workers = self._renewals if call.method is methods.LEASE_KEEP_ALIVE else self._writes
-        if not workers.submit(partial(self._attempt, call, deadline, done)):
-            self._attempt(call, min(deadline, clock.now() + INLINE_SECONDS), done)
+    def send(self, call: Call[T], deadline: float, done: Done, slow_at: float = math.inf) -> None:
+        """Start one attempt. `deadline` and `slow_at` are on the `coord._core.clock.now` clock. Not thread-safe."""
+        workers = self._renewals if call.method in (methods.LEASE_KEEP_ALIVE, methods.LEASE_GRANT) else self._writes
+        if not workers.submit(partial(self._attempt, call, deadline, done, slow_at)):
+            self._attempt(call, min(deadline, clock.now() + INLINE_SECONDS), done, slow_at)
 
     def close(self) -> None:
         """Abort all requests in flight."""
@@ -68,9 +78,29 @@ class RequestSender:
         self._renewals.close()
         self._writes.close()
 
-    def _attempt(self, call: Call[T], deadline: float, done: Done) -> None:
+    def _avoid_slow_endpoints(self) -> None:
+        core, now = self._connection.core, clock.now()
+        for endpoint in {each.endpoint for each in self._in_flight.copy() if each.slow_at <= now}:
+            core.endpoints.failed(endpoint, now)
+            core.silent(CallTimeout(f"{endpoint.address} has not responded yet", endpoint=endpoint.address))
+
+    def _call(self, call: Call[T], deadline: float, slow_at: float) -> T:
+        self._avoid_slow_endpoints()
+        endpoints, now = self._connection.core.endpoints, clock.now()
+        attempt = _InFlight(endpoints.choose(now), now, slow_at)
+        self._in_flight.add(attempt)
         try:
             result = self._connection.unary(call, deadline=deadline, once=True)
+        finally:
+            self._in_flight.discard(attempt)
+        endpoints.worked(attempt.endpoint)
+        # Older attempts that still hang no longer say anything about the servers.
+        self._in_flight -= {each for each in self._in_flight.copy() if each.started < now}
+        return result
+
+    def _attempt(self, call: Call[T], deadline: float, done: Done, slow_at: float) -> None:
+        try:
+            result = self._call(call, deadline, slow_at)
         except CoordError as error:
             done(None, error)
             if isinstance(error, RequestError) and not status.row(Status(error.code, error.text)).reached:

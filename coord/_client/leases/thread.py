@@ -120,8 +120,10 @@ class KeeperThread:
         self._waker.post()
 
     def _on_history_lost(self, _error: HistoryLost) -> None:
-        # Deferred, because the detecting thread may hold locks.
-        self._call_in_thread(partial(self.keeper.lose_all, "history"))
+        self.keeper.lose_all("history")
+
+    def _on_no_server(self, error: CoordError) -> None:
+        self._call_in_thread(partial(self.keeper.no_server, error))
 
     # --- Called in the keeper's thread
 
@@ -134,11 +136,12 @@ class KeeperThread:
             first.join()
             return
         stop_listening = self._history.on_lost(self._on_history_lost)
-        sender = RequestSender(self._settings, self._history, self._revive, self.keeper.no_server)
+        sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
         try:
             while not self.keeper.closed:
                 for request in self.keeper.poll(clock.now()):
-                    sender.send(self._call_for(request), request.deadline, partial(self._on_done, request))
+                    done = partial(self._on_done, request)
+                    sender.send(self._call_for(request), request.deadline, done, request.slow_at)
                 until = self.keeper.next_wake()
                 self._waker.wait(None if until is None else until - clock.now())
                 while self._events:

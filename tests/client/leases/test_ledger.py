@@ -110,7 +110,7 @@ def test_a_key_that_two_threads_released_is_not_reused() -> None:
 def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
     driver = ManualDriver()
     first = used_ticket(driver)
-    driver.keeper.lease_expired(first.session.lease)
+    first.session.mark_lost("expired")
     driver.poll()
     assert driver.session() is not first.session
     assert next_key(driver) != first.key
@@ -168,7 +168,7 @@ def test_the_key_of_a_claim_that_a_frozen_server_executes_late_is_deleted() -> N
 
 def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
     driver = ManualDriver()
-    driver.keeper.lease_expired(ticket_with_late_claim(driver).session.lease)
+    ticket_with_late_claim(driver).session.mark_lost("expired")
     assert not deletions_during(driver, 600)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord._client.leases.keeper import Outcome
-from coord._client.leases.renewal import ATTEMPT_LIMIT, LeaseSession, Phase, safety_margin
+from coord._client.leases.renewal import INTERVAL_LIMIT, LeaseSession, Phase, safety_margin
 from coord._core.model import LeaseGrant, LeaseState
 from coord._wire.statuses import LEASE_EXISTS
 from coord.errors import (
@@ -80,23 +80,39 @@ def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
     assert isinstance(session.loss().__cause__, Unavailable)
 
 
-def test_only_one_renewal_is_in_flight() -> None:
-    driver = ManualDriver()
-    driver.session(10)
-    driver.clock.advance(5.0)
-    assert len(driver.poll()) == 1
-    driver.clock.advance(1.0)
-    assert not driver.poll()
-
-
-def test_a_renewal_without_a_result_is_sent_again() -> None:
+@pytest.mark.parametrize("answered", [0, 1, 2])
+def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: int) -> None:
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5.0)
-    forgotten = driver.take(Renew)
-    driver.clock.move_to(forgotten.deadline + 1.01)
-    driver.answer(driver.take(Renew), 10)
-    assert session.state is LeaseState.HELD
+    attempts = []
+    for _ in range(3):
+        attempts.append(driver.take(Renew))
+        driver.clock.advance(1.0)
+        assert not driver.poll()
+        driver.clock.advance(0.25)
+    assert all(each.deadline >= session.proven_until for each in attempts)
+    winner = attempts.pop(answered)
+    driver.answer(winner, 10)
+    assert session.proven_until == winner.sent + 10 - safety_margin(10)
+    for each in attempts:
+        driver.answer(each, error=Unavailable("too late to matter"))
+    assert driver.keeper.next_wake() == winner.sent + 5
+
+
+def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
+    driver = ManualDriver()
+    outcomes: list[Outcome] = []
+    driver.keeper.request_session(10, outcomes.append)
+    first = driver.take(Grant)
+    driver.clock.advance(3)
+    second = driver.take(Grant)
+    assert driver.clock.now() < first.deadline
+    for each in (first, second):
+        driver.answer(each, LeaseGrant(each.lease, 10))
+    assert outcomes == [session := driver.session(10)]
+    assert (session.lease, session.remaining()) == (first.lease, 7 - safety_margin(10))
+    assert driver.take(Revoke).lease == second.lease != first.lease
 
 
 def test_unsure_begins_when_a_renewal_is_overdue() -> None:
@@ -154,7 +170,7 @@ def test_answers_out_of_order_never_shorten_the_deadline() -> None:
     session = driver.session(10)
     driver.clock.advance(5)
     first = driver.take(Renew)
-    driver.clock.move_to(first.deadline + 1.01)
+    driver.clock.move_to(first.slow_at)
     second = driver.take(Renew)
     driver.answer(second, 10)
     left = session.remaining()
@@ -216,7 +232,6 @@ def test_a_grant_that_was_not_applied_is_repeated() -> None:
     assert isinstance(driver.keeper.last_error(10), Unavailable)
     driver.clock.advance(1)
     second = driver.take(Grant)
-    assert second.lease == first.lease
     driver.answer(second, LeaseGrant(second.lease, 10))
     assert isinstance(outcomes[0], LeaseSession)
 
@@ -260,9 +275,9 @@ def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
     driver.keeper.request_session(10, outcomes.append)
     first = driver.take(Grant)
     driver.clock.advance(60)
-    driver.poll()
     driver.answer(first, LeaseGrant(first.lease, 10))
     assert not outcomes, "the lease may have expired since the request was sent"
+    driver.answer(driver.take(Renew), 0)
     driver.clock.advance(1)
     second = driver.take(Grant)
     driver.answer(second, LeaseGrant(second.lease, 10))
@@ -296,16 +311,16 @@ def test_an_id_that_exists_is_replaced() -> None:
     assert isinstance(outcomes[0], LeaseSession)
 
 
-def test_the_time_of_one_attempt_is_limited_for_a_long_time_to_live() -> None:
-    """Otherwise, with a TTL of an hour, it would take seven minutes to abandon a hung endpoint."""
+def test_the_time_between_attempts_is_limited_for_a_long_time_to_live() -> None:
+    """Otherwise, with a TTL of an hour, it would take seven minutes to bypass a hung endpoint."""
     driver = ManualDriver()
     driver.keeper.request_session(3600, lambda outcome: None)
     grant = driver.take(Grant)
-    assert grant.deadline - grant.sent == ATTEMPT_LIMIT
+    assert grant.slow_at - grant.sent == INTERVAL_LIMIT
     driver.answer(grant, LeaseGrant(grant.lease, 3600))
     driver.clock.advance(1800)
     renewal = driver.take(Renew)
-    assert renewal.deadline - renewal.sent == ATTEMPT_LIMIT
+    assert renewal.slow_at - renewal.sent == INTERVAL_LIMIT
 
 
 def test_the_server_may_grant_more() -> None:

@@ -107,3 +107,22 @@ def test_slow_writes_do_not_delay_renewals(monkeypatch: pytest.MonkeyPatch) -> N
     for _ in range(WRITES_MAX + 5):
         assert reported.get(timeout=20) == methods.LEASE_REVOKE.path
     sender.close()
+
+
+def test_a_request_next_to_a_slow_one_goes_to_another_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    ends, used = threading.Event(), queue.SimpleQueue[Endpoint | None]()
+
+    def unary(connection: Connection, _call: Call[Any], **_options: Any) -> None:
+        used.put(connection.core.endpoints.current)
+        ends.wait(20)
+
+    monkeypatch.setattr(Connection, "unary", unary)
+    endpoints, history = (Endpoint("127.0.0.1:1"), Endpoint("127.0.0.1:2")), History()
+    sender, seen = RequestSender(Settings(endpoints), history, None, print), set()
+    for _ in endpoints:
+        sender.send(calls.keep_alive(7), clock.now() + 20, lambda *_: None, slow_at=clock.now())
+        seen.add(used.get(timeout=20))
+    ends.set()
+    sender.close()
+    assert seen == set(endpoints)
+    assert history.monitor.outage is not None

@@ -35,6 +35,7 @@ class Connection(_Owner):
         history: Shared with the client's other connections; a new one if None.
         unreachable: Called before the next attempt when connecting fails, by one caller at a time. It receives the
             seconds remaining (None for no limit) and may start the server.
+        patient: Give each attempt all of its time, because the caller sends further attempts next to a slow one.
     """
 
     def __init__(
@@ -43,8 +44,9 @@ class Connection(_Owner):
         history: History | None = None,
         *,
         unreachable: Callable[[float | None], None] | None = None,
+        patient: bool = False,
     ) -> None:
-        self.core = Core(settings, history)
+        self.core = Core(settings, history, patient=patient)
         self.history = self.core.history
         self._unreachable = unreachable
         self._reset()
@@ -190,7 +192,9 @@ class Connection(_Owner):
             attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
 
     def _pool(self, endpoint: Endpoint) -> Pool:
-        pool = self._pools.get(endpoint) or self._pools.setdefault(endpoint, Pool(endpoint, self.core.settings.tls))
+        pool = self._pools.get(endpoint) or self._pools.setdefault(
+            endpoint, Pool(endpoint, self.core.settings.tls, patient=self.core.patient)
+        )
         if self.core.closed:
             pool.close()  # close() may not have seen it
         return pool
@@ -204,7 +208,7 @@ class Connection(_Owner):
         until = self.core.until(attempts, CONNECT_SHARE)
         if not pool.connect(until):
             try:
-                answer = pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until), ())
+                answer = pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
             except Broken as failure:
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
