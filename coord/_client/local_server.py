@@ -76,19 +76,25 @@ def check_allowed() -> None:
     """Check that the local server may be used if no endpoint is configured.
 
     Raises:
-        NotConfigured: If `COORD_LOCAL` is 0 or invalid, or if it is not set in a container.
+        NotConfigured: If `COORD_LOCAL` is false or invalid. If it is not set: in a container, or if
+            `COORD_ENDPOINTS` is empty.
     """
     allowed = os.environ.get("COORD_LOCAL", "")
-    if allowed == "1":
+    if allowed.lower() in ("1", "true"):
         return
-    if allowed == "0":
+    if allowed.lower() in ("0", "false"):
         raise NotConfigured(
-            "no endpoint is configured and COORD_LOCAL=0 forbids the local server; set COORD_ENDPOINTS "
+            f"no endpoint is configured and COORD_LOCAL={allowed} forbids the local server; set COORD_ENDPOINTS "
             "(for example http://127.0.0.1:2379) or pass a URL to coord.connect()"
         )
-    if allowed:  # such as "false", which must not be treated as true
+    if allowed:
         raise NotConfigured(
-            f"no endpoint is configured, and COORD_LOCAL must be 1 or 0, not {allowed!r}; or set COORD_ENDPOINTS"
+            f"no endpoint is configured, and COORD_LOCAL must be 1, 0, true or false, not {allowed!r}; or set "
+            "COORD_ENDPOINTS"
+        )
+    if os.environ.get("COORD_ENDPOINTS") == "":  # typically a template whose variable is missing
+        raise NotConfigured(
+            "COORD_ENDPOINTS is set but empty; set it to your cluster, or unset it to use the local server"
         )
     container = _container()
     if container:
@@ -112,13 +118,13 @@ _warned = False
 
 
 def warn_local_server(directory: Path) -> None:
-    """Warn once per process that the local server is being used."""
+    """Warn once per process that the local server is being used, unless `COORD_LOCAL` has allowed it."""
     global _warned
-    if not _warned:
+    if not _warned and not os.environ.get("COORD_LOCAL"):
         _warned = True
         warn_caller(
             f"no endpoint is configured: using the local server in {directory} "
-            "(set COORD_ENDPOINTS to use a cluster, or COORD_LOCAL=0 to forbid this)",
+            "(set COORD_ENDPOINTS to use a cluster, or COORD_LOCAL=1 to silence this)",
             LocalServerNotice,
         )
 

@@ -1,39 +1,24 @@
-"""coord cluster, coord member and coord move-leader: run local test clusters and manage cluster members."""
+"""coord cluster: run a test cluster on this machine."""
 
 from __future__ import annotations
 
 import signal
 import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
-from coord._core.model import ClusterMember
 from coord._core.waiting import Mailbox
-from coord._wire.statuses import LEARNER_NOT_READY
 from coord.cli import output
-from coord.cli.options import Options
-from coord.cli.parsing import Command, Group
-from coord.errors import CallTimeout, CoordError, OutcomeUnknown, RequestRefused, Unavailable, UsageError
+from coord.cli.parsing import Group
+from coord.errors import Unavailable
 from coord.server.run.local_cluster import LocalCluster
 
-if TYPE_CHECKING:
-    from coord import Client
-
-NO_LEADER: Final = (
-    "The cluster has no leader: no majority of its voting members is running. Start the missing members.\n"
-    "If they are permanently lost, restart a remaining one with --force-new-cluster. It keeps its data and forms a\n"
-    "new cluster with a single member."
-)
-_RETRY_SECONDS = 1.0
-
-_member_id_argument = click.argument("member", help="ID of the member in hexadecimal.")
+_POLL_SECONDS: Final = 0.2
 
 app = Group(help="Run a test cluster on this machine.")
-members = Group(help="List, add and remove members of the cluster.")
 
 
 @app.command(example="coord cluster start --size 3 --port 2379")
@@ -46,132 +31,31 @@ members = Group(help="List, add and remove members of the cluster.")
 )
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Data directory; temporary by default.")
 def start(size: int, port: int, data_dir: Path | None) -> None:
-    """Start a cluster and keep it running until Ctrl-C."""
+    """Start a cluster and keep it running until Ctrl-C.
+
+    A member that exits is reported, and is not restarted. Exit status 1 once all have exited.
+    """
     with ExitStack() as stack:
         # Handle SIGTERM like Ctrl-C, so that the members are stopped and the directory is deleted.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-cluster-")))
         cluster = stack.enter_context(LocalCluster(directory, size, port=port))
-        for member in cluster.members:
-            output.line(f"{member.name}  {member.client_url}  process {member.process.pid if member.process else 0}")
+        processes = {member.name: member.process for member in cluster.members if member.process}
+        output.table(
+            ("NAME", "ENDPOINT", "PID"),
+            ((member.name, member.client_url, str(processes[member.name].pid)) for member in cluster.members),
+        )
         output.line(f"export COORD_ENDPOINTS={cluster.url}")
-        Mailbox().wait()
+        _report_exits(cluster)
+        raise Unavailable("all members have exited")
 
 
-@members.command("list", example="coord member list")
-@click.pass_obj
-def list_members(options: Options) -> None:
-    """List all members."""
-    with options.connect() as client:
-        all_members = client.members()
-        leader = client.status().leader
-    if options.json:
-        output.as_json({"members": [_document(member, leader) for member in all_members]})
-        return
-    for member in all_members:
-        kind = "learner" if member.learner else "leader" if member.id == leader else "voter"
-        name = member.name or "(not started)"
-        output.line(f"{member.id:x}  {kind:7}  {name}  {','.join(member.peer_urls)}  {','.join(member.client_urls)}")
-
-
-@members.command(example="coord member add --learner http://127.0.0.1:2390")
-@click.argument("peer_url", nargs=-1, required=True, help="URL at which the other members will reach it.")
-@click.option("--learner", is_flag=True, help="Add it as a learner and return immediately.")
-@click.option(
-    "--voter", is_flag=True, help="Add it as a voter immediately. A wrong URL can make the cluster lose quorum."
-)
-@click.pass_obj
-def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool) -> None:
-    """Add a member and wait until it is a voting member.
-
-    It is added as a learner and promoted once it has started and caught up. A learner does not count toward the quorum,
-    so a wrong URL is harmless.
-    """
-    if learner and voter:
-        raise click.UsageError("--learner and --voter cannot be used together")
-    with _client(options) as client:
-        added = client.maintenance.add_member(peer_url, learner=not voter)
-        all_members = client.members()
-        initial_cluster = [f"{member.name or 'NAME'}={url}" for member in all_members for url in member.peer_urls]
-        output.line(f"added {added.id:x} as a {'voter' if voter else 'learner'}")
-        output.line(f"start it with --initial-cluster={','.join(initial_cluster)} --initial-cluster-state=existing")
-        if learner:
-            output.line(f"when it has caught up, promote it with: coord member promote {added.id:x}")
-        elif not voter:
-            output.line(f"waiting until it has caught up; if the URL is wrong, run: coord member remove {added.id:x}")
-            _promote(client, added.id)
-            output.line(f"{added.id:x} has caught up and is now a voter")
-
-
-def _promote(client: Client, member_id: int) -> None:
-    """Promote a learner as soon as it has caught up."""
-    while True:
-        try:
-            client.maintenance.promote_member(member_id)
-        except RequestRefused as refused:
-            if refused.text != LEARNER_NOT_READY.text:
-                raise
-            Mailbox().wait(_RETRY_SECONDS)
-        else:
-            return
-
-
-@members.command(example="coord member promote 8e9e05c52164694d")
-@_member_id_argument
-@click.pass_obj
-def promote(options: Options, member: str) -> None:
-    """Make a learner a voting member."""
-    with _client(options) as client:
-        client.maintenance.promote_member(_id(member))
-
-
-@members.command(example="coord member remove 8e9e05c52164694d")
-@_member_id_argument
-@click.pass_obj
-def remove(options: Options, member: str) -> None:
-    """Remove a member permanently."""
-    with _client(options) as client:
-        client.maintenance.remove_member(_id(member))
-
-
-@click.command("move-leader", cls=Command, example="coord move-leader 8e9e05c52164694d")
-@_member_id_argument
-@click.pass_obj
-def move_leader(options: Options, member: str) -> None:
-    """Transfer leadership to another member."""
-    with _client(options) as client:
-        client.maintenance.move_leader(_id(member))
-
-
-@contextmanager
-def _client(options: Options) -> Iterator[Client]:
-    """Connect. If a request fails because the cluster has no leader, print how to recover."""
-    with options.connect() as client:
-        try:
-            yield client
-        except (CallTimeout, OutcomeUnknown, Unavailable):
-            with suppress(CoordError):
-                if not client.status().leader:
-                    output.problem(NO_LEADER)
-            raise
-
-
-def _id(text: str) -> int:
-    try:
-        number = int(text, 16)
-    except ValueError:
-        number = 0
-    if not 0 < number < 1 << 64:
-        raise UsageError(f"{text!r} is not a member id; run coord member list to see the ids")
-    return number
-
-
-def _document(member: ClusterMember, leader: int) -> dict[str, object]:
-    return {
-        "ID": member.id,
-        "name": member.name,
-        "peerURLs": list(member.peer_urls),
-        "clientURLs": list(member.client_urls),
-        "isLearner": member.learner,
-        "isLeader": member.id == leader,
-    }
+def _report_exits(cluster: LocalCluster) -> None:
+    """Report each member that exits. Returns when none is left."""
+    running = list(cluster.members)
+    while running:
+        Mailbox().wait(_POLL_SECONDS)
+        for member in [each for each in running if not each.running]:
+            running.remove(member)
+            output.problem(f"coord cluster: {member.describe_exit()}")
+            output.problem(f"coord cluster: {len(running)} of {len(cluster.members)} members are running")

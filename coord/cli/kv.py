@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
 import click
@@ -13,12 +12,9 @@ from coord._core.model import EventKind, RangeResult, WatchEvent
 from coord._core.ops import span
 from coord.cli import output
 from coord.cli.options import Options
-from coord.cli.parsing import Command
+from coord.cli.parsing import MAX_INT64, Command, from_key_option, prefix_option, range_end_argument, read_stdin
 
 _key_argument = click.argument("key", help="The key.")
-_end_argument = click.argument("range_end", required=False, help="End of the range (exclusive).")
-_prefix_option = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-_from_key_option = click.option("--from-key", is_flag=True, help="All keys that are greater than or equal to KEY.")
 
 _ORDERS = {"": ops.Order.NONE, "ASCEND": ops.Order.ASCEND, "DESCEND": ops.Order.DESCEND}
 _TARGETS = {
@@ -30,15 +26,12 @@ _TARGETS = {
     "VALUE": ops.Target.VALUE,
 }
 
-MAX_INT64 = (1 << 63) - 1
-"""Upper limit for revisions, key counts and lease IDs."""
-
 
 @click.command(cls=Command, example="coord get /shop/ --prefix")
 @_key_argument
-@_end_argument
-@_prefix_option
-@_from_key_option
+@range_end_argument
+@prefix_option
+@from_key_option
 @click.option(
     "--limit", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="Maximum number of keys, 0 for all."
 )
@@ -102,7 +95,7 @@ def put(
     options: Options, key: str, value: str | None, lease: str, prev_kv: bool, ignore_value: bool, ignore_lease: bool
 ) -> None:
     """Write a key."""
-    data = b"" if ignore_value else (_read_stdin() if value is None else os.fsencode(value))
+    data = b"" if ignore_value else (read_stdin("coord put") if value is None else os.fsencode(value))
     request = ops.Put(span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
     with options.connect() as client:
         result = client.write(request)
@@ -119,9 +112,9 @@ def put(
 
 @click.command("del", cls=Command, example="coord del /shop/ --prefix")
 @_key_argument
-@_end_argument
-@_prefix_option
-@_from_key_option
+@range_end_argument
+@prefix_option
+@from_key_option
 @click.option("--prev-kv", is_flag=True, help="Print the deleted keys.")
 @click.pass_obj
 def delete(options: Options, key: str, range_end: str | None, prefix: bool, from_key: bool, prev_kv: bool) -> None:
@@ -160,8 +153,8 @@ class _Watch(Command):
 
 @click.command(cls=_Watch, example="coord watch /shop/ --prefix --rev 1")
 @_key_argument
-@_end_argument
-@_prefix_option
+@range_end_argument
+@prefix_option
 @click.option(
     "--rev", type=click.IntRange(min=0, max=MAX_INT64), default=0, help="First revision, 0 for new changes only."
 )
@@ -186,12 +179,6 @@ def watch(options: Options, key: str, range_end: str | None, prefix: bool, rev: 
                     _show_event(WatchEvent(EventKind.PUT, item))
             for event in batch.events:
                 _show_event(event)
-
-
-def _read_stdin() -> bytes:
-    if sys.stdin.isatty():
-        output.problem("coord put: enter the value and press Ctrl-D")
-    return sys.stdin.buffer.read()
 
 
 def _show_event(event: WatchEvent) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 
 import click
 
@@ -31,12 +30,10 @@ def status(options: Options) -> None:
             }
         )
     else:
-        output.line(f"directory  {state.directory}")
-        output.line(f"running    {'yes' if state.running else 'no'}")
-        if state.running:
-            output.line(f"process    {state.pid}")
-            output.line(f"version    {state.version}")
-            output.line(f"since      {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(state.started))}")
+        row: dict[str, object] = {"directory": state.directory, "running": state.running}
+        details = {"pid": state.pid, "version": state.version, "since": state.started}
+        row |= details if state.running else dict.fromkeys(details)
+        output.records(False, "", [row], list(row))
     sys.exit(0 if state.running else 1)
 
 

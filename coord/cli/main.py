@@ -81,6 +81,8 @@ def app(
     **login: Any,
 ) -> None:
     """Locks, service discovery and configuration on etcd, with a bundled server."""
+    if endpoints == "":  # an unset shell variable must not select the local server
+        raise click.BadParameter("it is empty", param_hint="--endpoints")
     context.obj = Options(endpoints, write_out == "json", namespace, command_timeout, Credentials(**login))
 
 
@@ -88,9 +90,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run the `coord` command."""
     words = list(sys.argv[1:] if argv is None else argv)
     if words[:1] == ["server"]:  # its flags have the names of global options
-        from coord.cli import server
+        from coord.cli.server import run, server
 
-        server.run(words[1:])
+        run(server, words[1:])
     warnings.showwarning = _show_warning
     warnings.simplefilter("once", LocalServerNotice)
     # Although ERROR is its default, gRPC would otherwise print a line for each failed handshake.

@@ -18,9 +18,8 @@ from coord._core.keys import as_text, to_bytes
 from coord._core.model import EventKind
 from coord._core.waiting import Mailbox
 from coord.cli import output, processes
-from coord.cli.kv import MAX_INT64
 from coord.cli.options import Options
-from coord.cli.parsing import Command
+from coord.cli.parsing import MAX_INT64, Command
 from coord.errors import Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
 
 if TYPE_CHECKING:

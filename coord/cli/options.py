@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import click
 
 from coord._client.settings import Credentials
 
@@ -50,6 +53,8 @@ class Options:
 
         endpoints, tls = self.credentials.secure(self.endpoints) if self.endpoints else (None, None)
         user, password = self.credentials.login
+        if user is not None and password is None and sys.stdin.isatty():
+            password = click.prompt(f"Password of {user}", hide_input=True, err=True)
         return coord.connect(
             endpoints, namespace=self.namespace, timeout=self.timeout, user=user, password=password, tls=tls
         )

@@ -1,4 +1,4 @@
-"""What all commands have in common: an example in their help, durations, and confirmation."""
+"""What all commands have in common: an example in their help, durations, ranges of keys, and confirmation."""
 
 from __future__ import annotations
 
@@ -23,6 +23,18 @@ class Command(click.Command):
         for option in self.params:
             if isinstance(option, click.Option) and not option.is_flag and _has_default(option):
                 option.show_default = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Also accept flags with a value, such as ``--prefix=true``, which etcd's documentation uses."""
+        spellings: dict[str, list[str]] = {}
+        for flag in self.params:
+            if isinstance(flag, click.Option) and flag.is_flag and ctx.allow_interspersed_args:
+                spellings[f"{flag.opts[0]}=true"] = flag.opts[:1]
+                spellings[f"{flag.opts[0]}=false"] = flag.secondary_opts[:1]
+        end = args.index("--") if "--" in args else len(args)
+        return super().parse_args(
+            ctx, [each for word in args[:end] for each in spellings.get(word, [word])] + args[end:]
+        )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         write_examples(formatter, [self.example])
@@ -70,6 +82,14 @@ class _Duration(click.ParamType[float]):
 DURATION: Final = _Duration()
 """Converts a number of seconds, or a string such as ``30s``, to seconds."""
 
+MAX_INT64: Final = (1 << 63) - 1
+"""Upper limit for revisions, key counts and lease IDs."""
+
+range_end_argument: Final = click.argument("range_end", required=False, help="End of the range (exclusive).")
+prefix_option: Final = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+from_key_option: Final = click.option(
+    "--from-key", is_flag=True, help="All keys that are greater than or equal to KEY."
+)
 yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
@@ -86,3 +106,10 @@ def confirm(question: str, *, yes: bool) -> None:
     if not sys.stdin.isatty():
         raise click.UsageError(f"{question} Standard input is not a terminal; confirm with --yes.")
     click.confirm(question, abort=True, err=True)
+
+
+def read_stdin(command: str) -> bytes:
+    """Read a value that was not given as an argument."""
+    if sys.stdin.isatty():
+        output.problem(f"{command}: enter the value and press Ctrl-D")
+    return sys.stdin.buffer.read()

@@ -1,7 +1,8 @@
-"""coord queue: inspect, pause and repair job queues."""
+"""coord queue: add, inspect and retry the jobs of a queue."""
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,12 +14,13 @@ import click
 from coord._core.keys import as_text
 from coord.cli import output
 from coord.cli.options import Options
-from coord.cli.parsing import Group, confirm, yes_option
+from coord.cli.parsing import DURATION, Group, confirm, read_stdin, yes_option
+from coord.recipes.queue.storage import DEFAULT_PRIORITY
 
 if TYPE_CHECKING:
     from coord.types import ActiveJob, DeadJob, Queue
 
-app = Group(help="Inspect, pause and repair job queues.")
+app = Group(help="Add, inspect and retry the jobs of a queue.")
 
 _name_argument = click.argument("name", help="Name of the queue.")
 
@@ -31,6 +33,29 @@ def list_queues(options: Options) -> None:
         queues = map(client.queue, client.inventory(locks=False).queues)
         rows = [{"name": queue.name, "paused": queue.is_paused(), **asdict(queue.depth())} for queue in queues]
     output.records(options.json, "queues", rows, ("name", "paused", "ready", "delayed", "taken", "dead"))
+
+
+@app.command(example='coord queue put mail --json \'{"to": "ann@example.com"}\'')
+@_name_argument
+@click.argument("item", required=False, help="The item; read from standard input by default.")
+@click.option("--json", "is_json", is_flag=True, help="The item is JSON. Otherwise workers receive it as a str.")
+@click.option("--priority", type=click.IntRange(0, 255), default=DEFAULT_PRIORITY, help="0 is delivered first.")
+@click.option("--delay", type=DURATION, default=0, help="Time before the job may be delivered.")
+@click.option("--dedup-key", help="Enqueue nothing if a recent job has this key.")
+@click.pass_obj
+def put(options: Options, /, name: str, item: str | None, is_json: bool, **placement: Any) -> None:
+    """Enqueue a job and print its ID."""
+    text = read_stdin("coord queue put").decode("utf-8", "surrogateescape") if item is None else item
+    try:
+        value = json.loads(text) if is_json else text
+    except ValueError as error:
+        raise click.BadParameter(f"it is not JSON: {error}", param_hint="ITEM") from None
+    with options.connect() as client:
+        job_id = client.queue(name).put(value, **placement)
+    if options.json:
+        output.as_json({"id": job_id})
+    else:
+        output.line(job_id)
 
 
 @app.command(example="coord queue active mail")

@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from coord.cli import output
 from coord.cli.parsing import Command
 
 _OWN_FLAGS: Final = {"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []}
@@ -19,24 +20,24 @@ def server(context: click.Context) -> None:
 
     It accepts etcd's flags, environment variables and configuration file. `coord server --help` lists the flags.
     """
-    run(context.args)
+    run(server, context.args)
 
 
 @click.command(cls=Command, context_settings=_OWN_FLAGS, example="coord gateway start --endpoints 127.0.0.1:2379")
 @click.pass_context
 def gateway(context: click.Context) -> None:
     """Forward TCP connections to healthy members."""
-    _run_proxy(context)
+    _run_proxy(gateway, context)
 
 
 @click.command(cls=Command, context_settings=_OWN_FLAGS, example="coord grpc-proxy start --endpoints 127.0.0.1:2379")
 @click.pass_context
 def grpc_proxy(context: click.Context) -> None:
     """Run a proxy that merges watches and caches reads."""
-    _run_proxy(context)
+    _run_proxy(grpc_proxy, context)
 
 
-def _run_proxy(context: click.Context) -> None:
+def _run_proxy(command: Command, context: click.Context) -> None:
     """Run a proxy with its flags, including those that `reorder` treated as global options.
 
     Environment variables are ignored, because COORD_ENDPOINTS often names the proxy itself.
@@ -47,11 +48,14 @@ def _run_proxy(context: click.Context) -> None:
         for name, value in root.params.items()
         if root.get_parameter_source(name) is click.ParameterSource.COMMANDLINE
     ]
-    run([str(context.info_name), *moved, *context.args])
+    run(command, [str(context.info_name), *moved, *context.args])
 
 
-def run(words: list[str]) -> None:
+def run(command: Command, words: list[str]) -> None:
     """Run the server or a proxy, and exit with its status."""
     from coord.server.__main__ import run as serve
 
-    sys.exit(serve(words))
+    status = serve(words)
+    if {"-h", "--help"} & set(words):
+        output.verbatim(f"\nExample:\n  {command.example}")
+    sys.exit(status)

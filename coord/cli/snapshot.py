@@ -1,4 +1,4 @@
-"""coord snapshot: back up a member and restore a cluster from the backup. Arguments and output match etcdutl."""
+"""coord snapshot: back up a member and restore a cluster from the backup. Arguments and JSON match etcdutl."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ def status(options: Options, file: Path, skip_hash_check: bool) -> None:
         shown = {"hash": found.hash, "revision": found.revision, "totalKey": found.keys, "totalSize": found.size}
         output.as_json({**shown, "version": found.version})
     else:
-        output.line(f"{found.hash:x}, {found.revision}, {found.keys}, {found.size / 1e6:.1f} MB, {found.version}")
+        row = (f"{found.hash:x}", str(found.revision), str(found.keys), f"{found.size / 1e6:.1f} MB", found.version)
+        output.table(("HASH", "REVISION", "KEYS", "SIZE", "VERSION"), [row])
 
 
 @app.command(example="coord snapshot restore backup.db --data-dir restored")

@@ -11,7 +11,7 @@ import click
 
 from coord._core.model import ServerStatus
 from coord.cli import output
-from coord.cli.cluster import NO_LEADER
+from coord.cli.members import NO_LEADER
 from coord.cli.options import Options
 from coord.cli.parsing import Command
 from coord.errors import CoordError

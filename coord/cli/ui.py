@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from coord._client.local_server import check_allowed
 from coord.cli.options import Options
 from coord.cli.parsing import Command
 from coord.errors import UsageError
@@ -32,6 +33,8 @@ def ui(options: Options, port: int, write: bool, browser: bool) -> None:
     except ModuleNotFoundError as error:
         raise UsageError(f"the console requires {error.name}; install coord with its 'console' extra") from error
 
+    if not options.endpoints:
+        check_allowed()  # otherwise only the first page would report it
     endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
     console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
     _log_changes()

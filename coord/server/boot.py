@@ -126,7 +126,7 @@ def _open_on_disk(
     if Path(config.directory, "member", "snap", "db").exists():
         raise BootRefused(
             f"{config.directory} is an etcd data directory, which coord cannot use. "
-            "Save the data with `etcdctl snapshot save`, and create a new directory with `coord snapshot restore`."
+            "Save the data with `coord snapshot save`, and create a new directory with `coord snapshot restore`."
         )
     files = environment.files
     directory = DataDir(files, Path(config.directory))

@@ -73,3 +73,17 @@ def test_unknown_server_flag_prints_two_lines(capsys):
 def test_tables_have_no_trailing_spaces(capsys):
     output.table(("NAME", "REMARKS"), (("a", ""), ("longer", "yes")))
     assert capsys.readouterr().out.splitlines() == ["NAME    REMARKS", "a", "longer  yes"]
+
+
+def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
+    monkeypatch.setenv("COORD_LOCAL", "false")
+    for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
+        monkeypatch.delenv(name, raising=False)
+    code, out, err = run(capsys, "ui", "--port", "0", "--no-browser")
+    assert (code, out, "set COORD_ENDPOINTS" in err) == (1, "", True)
+
+
+def test_shell_completion(capsys, monkeypatch):
+    for name, value in {"_COORD_COMPLETE": "bash_complete", "COMP_WORDS": "coord queue pu", "COMP_CWORD": "2"}.items():
+        monkeypatch.setenv(name, value)
+    assert sorted(run(capsys)[1].split()) == ["plain,purge", "plain,put"]

@@ -73,8 +73,9 @@ def test_the_server_loads_no_client():
     assert not loaded_by("import coord.server.__main__") & {"coord._client", "coord.recipes"}
 
 
-def test_the_command_starts_without_the_server():
-    assert not loaded_by("import coord.cli.main") & {"grpc", "lmdb", "structlog"}
+def test_the_command_loads_only_what_it_runs():
+    unused = {"grpc", "lmdb", "structlog", "pydantic", "rich", "coord.server", "coord.cli.config"}
+    assert not loaded_by("import coord.cli.main, coord.cli.kv") & unused
 
 
 def test_import_says_nothing():

@@ -89,7 +89,7 @@ def adapt(command: str, seen: dict[str, str]) -> str:
     output = "\n".join(seen.values())
     if command.endswith("# the leader"):
         leader = re.findall(r" leader +(m\d) ", output)[0]
-        return "kill -9 " + re.findall(rf"^{leader} .* process (\d+)$", output, re.M)[0]
+        return "kill -9 " + re.findall(rf"^{leader} .* (\d+)$", output, re.M)[0]
     if command.startswith("kill"):
         return "kill -9 " + seen[f"Process {command.split()[-1]} is waiting for the lock."].split()[1]
     if command.startswith("coord ui"):

@@ -95,7 +95,7 @@ def _joining(config: ServerConfig, found: MembersResponse) -> RunningCluster:
             _compare(config.members(), joining)
             return joining
     raise BootRefused(
-        f"the cluster has no member at {', '.join(sorted(own))}. Add it first: etcdctl member add NAME --peer-urls=URL"
+        f"the cluster has no member at {', '.join(sorted(own))}. Add it first: coord member add URL"
     )
 
 

@@ -54,6 +54,12 @@ class MemberProcess:
         """The member's log file."""
         return self.directory.with_suffix(".log")
 
+    def describe_exit(self) -> str:
+        """Return how the member's process has ended, and the last warnings in its log."""
+        status = self.process.wait() if self.process else 0
+        how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        return f"member {self.name} {how}; {_log_end(self)}"
+
 
 class LocalCluster:
     """A group of members that start and stop together, usable as a context manager.

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import os
+import signal
 import pytest
+from tests.support.tutorial import free_cluster_port
 
 from tests.e2e.support.actors import coord
 
@@ -63,3 +66,11 @@ def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
     with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as it:
         assert it.end() == 2
         assert "cannot read 'none.pem'" in it.text
+
+
+def test_cluster_start_reports_members_that_die() -> None:
+    with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as actor:
+        actor.wait_for("export COORD_ENDPOINTS", 60)
+        os.kill(int(actor.lines[1][1].split()[-1]), signal.SIGKILL)
+        assert actor.end() == 1
+        assert "member m0 was killed by signal 9" in actor.text

@@ -8,6 +8,7 @@ import os
 import random
 import signal
 import socket
+import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -164,27 +165,30 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
         assert found.text == "yes"
 
 
-def test_there_is_a_single_warning_per_process(local: LocalServer) -> None:
-    code = "import coord\nfor _ in range(2):\n    with coord.connect() as client: client.get('a')\n"
-    with Actor(sys.executable, "-c", code) as actor:
+@pytest.mark.parametrize("allowed", ["", "True"])
+def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
+    code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
+    code += "    with coord.connect_as_default() as client: client.get('a')\n"
+    with Actor(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as actor:
         assert actor.end() == 0, actor.text
-        assert actor.text.count("LocalServerNotice") == 1
-        assert "<string>:3: LocalServerNotice" in actor.text
+        assert re.findall(r"(\S+) LocalServerNotice", actor.text) == ([] if allowed else ["<string>:4:"])
 
 
-@pytest.mark.parametrize("place", ["COORD_LOCAL", "KUBERNETES_SERVICE_HOST", "container"])
-def test_it_is_refused_in_containers(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("place", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"])
+def test_it_is_refused_where_it_would_be_a_mistake(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("COORD_LOCAL", "COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv(place, "0" if place == "COORD_LOCAL" else "somewhere")
-    with pytest.raises(NotConfigured, match="COORD_ENDPOINTS"):
+    name, _, value = place.partition("=")
+    monkeypatch.setenv(name, value)
+    reason = {"COORD_LOCAL": "forbids", "COORD_ENDPOINTS": "is set but empty"}.get(name, "other containers")
+    with pytest.raises(NotConfigured, match=reason):
         coord.connect()
 
 
-@pytest.mark.parametrize("wish", ["false", "no", "true"])
-def test_coord_local_must_be_0_or_1(wish: str, local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("wish", ["no", "2"])
+def test_coord_local_must_be_a_boolean(wish: str, local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_LOCAL", wish)
-    with pytest.raises(NotConfigured, match=f"COORD_LOCAL must be 1 or 0, not '{wish}'"):
+    with pytest.raises(NotConfigured, match=f"COORD_LOCAL must be 1, 0, true or false, not '{wish}'"):
         coord.connect()
     assert not local.directory.exists()
 

@@ -1,0 +1,76 @@
+"""coord alarm, compact and defrag: reclaim space, with the arguments of etcdctl."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+import click
+
+from coord._core.model import Alarm
+from coord.cli import output
+from coord.cli.options import Options
+from coord.cli.parsing import MAX_INT64, Command, Group
+from coord.errors import CoordError
+
+alarm = Group(help="List and disarm alarms.")
+
+
+@alarm.command("list", example="coord alarm list")
+@click.pass_obj
+def list_alarms(options: Options) -> None:
+    """List the active alarms."""
+    with options.connect() as client:
+        _show(options, client.maintenance.alarms())
+
+
+@alarm.command(example="coord alarm disarm")
+@click.pass_obj
+def disarm(options: Options) -> None:
+    """Disarm all alarms, and list them. Free some space first, or NOSPACE is raised again."""
+    with options.connect() as client:
+        _show(options, client.maintenance.disarm())
+
+
+def _show(options: Options, alarms: Sequence[Alarm]) -> None:
+    rows = [{"member": f"{each.member_id:x}", "alarm": each.kind} for each in alarms]
+    output.records(options.json, "alarms", rows, ("member", "alarm"))
+
+
+@click.command(cls=Command, example="coord compact 2")
+@click.argument("revision", type=click.IntRange(min=1, max=MAX_INT64), help="The oldest revision to keep.")
+@click.option("--physical", is_flag=True, help="Wait until the old revisions have been removed.")
+@click.pass_obj
+def compact(options: Options, revision: int, physical: bool) -> None:
+    """Discard the history before a revision.
+
+    `coord status` shows the current revision.
+    """
+    with options.connect() as client:
+        client.compact(revision, physical=physical, timeout=None if physical else options.timeout)
+    output.line(f"compacted revision {revision}")
+
+
+@click.command(cls=Command, example="coord defrag --cluster")
+@click.option("--cluster", is_flag=True, help="Defragment all members of the cluster.")
+@click.pass_obj
+def defrag(options: Options, cluster: bool) -> None:
+    """Shrink the database file of each endpoint, one at a time.
+
+    An etcd member serves no requests meanwhile. Exit status 1 if it failed for one of them.
+    """
+    failed = False
+    with options.connect() as client:
+        for endpoint in (
+            [url for each in client.members() for url in each.client_urls[:1]] if cluster else client.endpoints
+        ):
+            try:
+                before = client.status(endpoint).db_size  # unlike the defragmentation, this times out
+                client.maintenance.defragment(endpoint)
+                after = client.status(endpoint).db_size
+            except CoordError as error:
+                output.problem(f"coord defrag: {endpoint}: {output.error_message(error)}")
+                failed = True
+            else:
+                output.line(f"defragmented {endpoint} from {before / 1e6:.1f} MB to {after / 1e6:.1f} MB")
+    sys.exit(1 if failed else 0)

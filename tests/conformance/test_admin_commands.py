@@ -1,0 +1,130 @@
+"""The commands that replace etcdctl, and `coord unlock`."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import shlex
+from functools import partial
+
+import pytest
+
+import coord
+from coord.errors import PermissionDenied, SpaceExceeded
+from tests.cli.test_main import run
+from tests.style.sources import ROOT
+from tests.support.waiting import until
+
+
+def shell_blocks(page: str, heading: str) -> list[list[str]]:
+    """Return the commands in one section of a guide."""
+    section = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    lines = [line for block in re.findall(r"```sh\n(.*?)```", section, re.S) for line in block.splitlines()]
+    assert lines
+    return [shlex.split(line, comments=True) for line in lines]
+
+
+def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
+    url = fresh_server("--bcrypt-cost=4").endpoint
+    cli = partial(run, capsys, "--endpoints", url, "--namespace", "ignored/", "--command-timeout", "30s")
+    monkeypatch.setattr("sys.stdin", io.StringIO("root secret\nshop:secret\r\nchanged\n"))
+    for heading in ("Enable authentication", "Add a user for an application"):
+        for program, *words in shell_blocks("operations/authentication.md", heading):
+            if program == "export":
+                monkeypatch.setenv("ETCDCTL_USER", "root:root secret")
+            else:
+                assert (program, cli(*words)[::2]) == ("coord", (0, ""))
+    with coord.connect(url, user="shop", password="shop:secret", timeout=30) as client:
+        client.put("shop/apples", "12")
+        with pytest.raises(PermissionDenied):
+            client.put("other", "12")
+    assert cli("user", "get", "shop", "--detail")[1].split()[3:] == ["shop", "readwrite", "prefix", "shop/"]
+    assert json.loads(cli("user", "list", "-w", "json")[1]) == {"users": ["root", "shop"]}
+    assert cli("user", "passwd", "shop", "--interactive=false")[0] == 0
+    assert cli("user", "passwd", "shop")[0] == 2, "an empty password is refused"
+    assert cli("role", "revoke-permission", "shop", "shop/", "--prefix=true")[0] == 0
+    assert "permission denied" in cli("--user", "shop:changed", "--namespace", "", "get", "shop/apples")[2]
+    for words in ("user revoke-role shop shop", "role delete shop", "user delete shop", "auth disable"):
+        assert cli(*words.split())[::2] == (0, "")
+
+
+def test_the_guide_on_a_full_quota(fresh_server, capsys):
+    url = fresh_server("--quota-backend-bytes=4000000").endpoint
+    cli = partial(run, capsys, "--endpoints", url, "--command-timeout", "30s")
+    with coord.connect(url, timeout=30) as client:
+        with pytest.raises(SpaceExceeded):
+            until(lambda: not client.put("large", bytes(300_000)), "the quota is reached")
+        assert "NOSPACE" in cli("alarm", "list")[1]
+        revision = str(client.status().header.revision)
+        for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
+            if words != ["status"]:  # which fails while there is an alarm
+                assert (program, cli(*[revision if word.isdecimal() else word for word in words])[0]) == ("coord", 0)
+        assert json.loads(cli("alarm", "list", "-w", "json")[1]) == {"alarms": []}
+        client.put("large", bytes(300_000))
+
+
+def test_member_update(fresh_server, capsys):
+    url = fresh_server().endpoint
+    with coord.connect(url, timeout=30) as client:
+        words = ("member", "update", f"{client.members()[0].id:x}", "--peer-urls=http://127.0.0.1:1")
+        assert run(capsys, "--endpoints", url, *words)[0] == 0
+        assert client.members()[0].peer_urls == ("http://127.0.0.1:1",)
+
+
+@pytest.fixture
+def cli(capsys, endpoint: str, prefix: bytes):
+    return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "30s")
+
+
+def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, prefix):
+    with coord.connect(endpoint, namespace=prefix) as client:
+        held, _ = client.lock("invoices").acquire(), client.lock("invoices-2").acquire()
+        code, _, err = cli("unlock", "invoices")
+        assert (code, f"fencing token {held.fence}" in err, "invoices-2/" in err) == (2, True, True)
+        assert cli("unlock", "invoices", "--yes", "--fence", str(held.fence + 1))[0] == 1
+        assert len(client.lock_graph().locks) == 2
+        assert cli("unlock", "invoices", "--yes")[0] == 0
+        assert not client.lock_graph().locks
+
+
+def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, prefix, monkeypatch):
+    with coord.connect(endpoint, namespace=prefix) as client:
+        lock = client.lock("invoices")
+        lock.acquire()
+
+        def change_hands(*_, **__):
+            lock.release()
+            lock.acquire()
+
+        monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+        monkeypatch.setattr("click.confirm", change_hands)
+        code, _, err = cli("unlock", "invoices")
+        assert (code, "nothing was revoked" in err) == (1, True)
+        assert lock.locked()
+
+
+def test_queue_put(cli, endpoint, prefix):
+    assert cli("queue", "put", "mail", "{", "--json")[0] == 2
+    ids = [cli("queue", "put", "mail", *words)[1].strip() for words in (["12"], ["12", "--json", "--priority", "0"])]
+    with coord.connect(endpoint, namespace=prefix) as client:
+        for job_id, item in ((ids[1], 12), (ids[0], "12")):
+            with client.queue("mail").take(timeout=30) as job:
+                assert (job.id, job.item) == (job_id, item)
+
+
+def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
+    hostile = "x\x1b]0;title\x07\x9b2J\r\u202e"
+    with coord.connect(endpoint, namespace=prefix) as client:
+        config = client.config("/app/", author=hostile)
+        first = config.update_stored({hostile: hostile}).revision
+        config.update_stored({hostile: "plain", "field": hostile})
+        client.queue(hostile).put(hostile)
+        client.drains(hostile).add(reason=hostile)
+        with client.lock(hostile), client.register(hostile, "127.0.0.1:1", metadata={hostile: hostile}, zone=hostile):
+            listings = ("services", "list", "locks", "queue list", "drain list", "config history /app/")
+            for words in (*listings, "config get /app/", f"config diff /app/ {first}", f"unlock {hostile}"):
+                shown = "".join(cli(*words.split(" "))[1:])
+                assert (r"x\x1b]0;" in shown, shown.replace("\n", "").isprintable()) == (True, True), words
+        assert cli("config", "get", "/app/", "field")[1] == hostile + "\n"
+        assert cli("get", "/app/field", "--print-value-only")[1] == hostile + "\n"
