@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import os
 import sys
 import warnings
@@ -94,10 +95,18 @@ def main(argv: Sequence[str] | None = None) -> None:
 
         run(server, words[1:])
     warnings.showwarning = _show_warning
+    logging.lastResort = _ShowLog(logging.WARNING)
     warnings.simplefilter("once", LocalServerNotice)
     # Although ERROR is its default, gRPC would otherwise print a line for each failed handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     app(reorder(words), prog_name="coord")
+
+
+class _ShowLog(logging.Handler):
+    """Prints the library's log messages, which may quote stored text."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        problem(self.format(record))
 
 
 def _show_warning(

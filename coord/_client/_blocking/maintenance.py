@@ -102,6 +102,17 @@ class Maintenance(Checked):
         """
         return self._caller.run(calls.change(methods.MEMBER_REMOVE, convert.members, ID=member_id), timeout)
 
+    def update_member(
+        self, member_id: int, peer_urls: Sequence[str], *, timeout: Timeout = DEFAULT
+    ) -> tuple[ClusterMember, ...]:
+        """Change the URLs at which the other members reach a member, and return all members.
+
+        Raises:
+            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+        """
+        call = calls.change(methods.MEMBER_UPDATE, convert.members, ID=member_id, peerURLs=peer_urls)
+        return self._caller.run(call, timeout)
+
     def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Promote a learner to a voting member, and return all members.
 
@@ -114,7 +125,7 @@ class Maintenance(Checked):
     def snapshot(self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
 
-        ``etcdctl snapshot restore`` can read the file. It is renamed into place only once it is complete.
+        ``coord snapshot restore`` and ``etcdutl`` can read the file. It is renamed into place only once it is complete.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError, OSError.

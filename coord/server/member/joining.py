@@ -94,9 +94,7 @@ def _joining(config: ServerConfig, found: MembersResponse) -> RunningCluster:
             joining = RunningCluster(MemberIdentity(found.cluster_id, member.ID), list(found.members))
             _compare(config.members(), joining)
             return joining
-    raise BootRefused(
-        f"the cluster has no member at {', '.join(sorted(own))}. Add it first: coord member add URL"
-    )
+    raise BootRefused(f"the cluster has no member at {', '.join(sorted(own))}. Add it first: coord member add URL")
 
 
 def _compare(configured: Mapping[str, Sequence[str]], joining: RunningCluster) -> None:

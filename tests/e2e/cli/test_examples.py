@@ -39,7 +39,7 @@ RUNS_UNTIL_INTERRUPTED = {  # what it prints once it works, and the arguments th
     "cluster start": ("export COORD_ENDPOINTS", ""),
     "server": ("ready to serve", "--listen-client-urls unix://$PWD/c.sock --advertise-client-urls unix://$PWD/c.sock"),
     "gateway": ("ready", "--listen-addr 127.0.0.1:{port}"),
-    "grpc-proxy": ("ready", "--listen-addr 127.0.0.1:{port}"),
+    "grpc-proxy": ("started gRPC proxy", "--listen-addr 127.0.0.1:{port}"),
 }
 FAILS = {"local status": "RUNNING", "member promote": "in sync with leader"}  # nothing runs there
 
@@ -63,14 +63,15 @@ def url(name: str) -> Iterator[str]:
 def populate(client: coord.Client, name: str, stack: ExitStack) -> None:
     """Create the objects and files that the examples mention."""
     client.config("/app/").update_stored({"level": "info"})  # revision 2
-    client.config("/app/").rollout({"level": "debug"}, percent=10, raw=True)
+    if name in ("config promote", "config abort"):
+        client.config("/app/").rollout({"level": "debug"}, percent=10, raw=True)
     client.put("/shop/apples", "12")
     client.queue("mail").put("hello")
     client.drains("orders").add("127.0.0.1:8080", reason="upgrade")
     Path("app.yaml").write_text("level: warning")
     Path("proxy.conf.j2").write_text("{{ services() }}")
     if name.startswith("jobs"):
-        job = client.every("cleanup", "1h")(lambda: None).start()
+        job = client.every("1h", name="cleanup")(lambda: None).start()
         stack.callback(job.stop)
         until(lambda: client.inventory().jobs, "the job is known")
     if name.startswith(("user", "role")):
@@ -96,7 +97,9 @@ def adapt(example: str, name: str, client: coord.Client, url: str) -> str:
         example = re.sub("[0-9a-f]{16}", f"{client.members()[0].id:x}", example)
     if name in ("member promote", "member update", "member remove"):
         example = re.sub("[0-9a-f]{16}", f"{client.maintenance.add_member(['http://127.0.0.1:1']).id:x}", example)
-    example = example.replace("--port 2379", f"--port {free_cluster_port()}").replace(":2380", ":2").replace(":2390", ":3")
+    example = (
+        example.replace("--port 2379", f"--port {free_cluster_port()}").replace(":2380", ":2").replace(":2390", ":3")
+    )
     return example.replace("127.0.0.1:2379", url.removeprefix("http://"))
 
 

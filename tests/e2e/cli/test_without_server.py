@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import os
 import signal
+from pathlib import Path
+
 import pytest
-from tests.support.tutorial import free_cluster_port
 
 from tests.e2e.support.actors import coord
+from tests.support.tutorial import free_cluster_port
 
 pytestmark = pytest.mark.process
 

@@ -6,9 +6,9 @@ import asyncio
 import json
 import os
 import random
+import re
 import signal
 import socket
-import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -174,7 +174,9 @@ def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, lo
         assert re.findall(r"(\S+) LocalServerNotice", actor.text) == ([] if allowed else ["<string>:4:"])
 
 
-@pytest.mark.parametrize("place", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"])
+@pytest.mark.parametrize(
+    "place", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"]
+)
 def test_it_is_refused_where_it_would_be_a_mistake(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("COORD_LOCAL", "COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
