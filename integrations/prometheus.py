@@ -106,7 +106,7 @@ def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
             },
         }
         for each in instances
-        if not each.drained
+        if not each.drained and not each.superseded
     ]
 
 

@@ -519,7 +519,7 @@ def register(
     id: str | None = None,
     check: Callable[[], object] | None = None,
     check_every: Duration = 10.0,
-    check_timeout: Duration = 5.0,
+    check_timeout: Duration | None = None,
     check_failures: int = 3,
     layout: Layout = "coord",
     timeout: Timeout = DEFAULT,
@@ -543,7 +543,8 @@ def register(
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
         check_every: The interval between calls to `check`.
-        check_timeout: How long a call to `check` may take before it counts as a failure.
+        check_timeout: How long a call to `check` may take before it counts as a failure. Defaults to 5 seconds, or
+            to `check_every` if that is shorter.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
         timeout: The timeout for opening the registration.
@@ -653,9 +654,9 @@ def serving(
 def discover(
     service: str,
     *,
-    balance: BalanceName = "round_robin",
+    balance: BalanceName | None = None,
     zone: str | None = None,
-    panic_threshold: float = 0.5,
+    panic_threshold: float = 0,
     tags: Mapping[str, str] | None = None,
     layout: Layout = "coord",
     cache: str | os.PathLike[str] | None = None,
@@ -669,10 +670,10 @@ def discover(
     Args:
         service: The name of the service; empty for all services.
         balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
-            "zone_first".
+            "zone_first". Defaults to "round_robin", which respects weights, or to "zone_first" if `zone` is given.
         zone: The caller's zone, for ``balance="zone_first"``.
-        panic_threshold: If instances vanish within seconds of each other and less than this fraction remains, `pick`
-            keeps using the vanished instances for a minute. 0 disables panic mode.
+        panic_threshold: Enables panic mode: if instances vanish within seconds of each other without deregistering, and
+            less than this fraction remains, `pick` keeps using them for a minute.
         tags: Include only instances whose metadata contains all of these entries.
         layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
             and CoreDNS.

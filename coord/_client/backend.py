@@ -322,6 +322,10 @@ class Declared:
         """See `coord._core.backend.Declared.update`."""
         self._declaration.update(value)
 
+    def set_farewell(self, value: bytes) -> None:
+        """See `coord._core.backend.Declared.set_farewell`."""
+        self._declaration.shutdown_farewell = value
+
     def drop(self) -> None:
         """See `coord._core.backend.Declared.drop`."""
         self._declaration.withdraw()

@@ -157,6 +157,10 @@ class Declared(Protocol):
         """Replace the value. The keeper writes it as soon as possible."""
         ...
 
+    def set_farewell(self, value: bytes) -> None:
+        """Set the final value to write if the client is closed, or the process exits, before `withdraw` is called."""
+        ...
+
     def drop(self) -> None:
         """Schedule the key for deletion without waiting."""
         ...

@@ -50,6 +50,7 @@ class Mirror(ABC, Generic[C]):
         self._watch: Watching | None = None
         self._read_at = -inf
         self._started = False
+        self._history_lost_at = backend.history_lost_at  # as of the last read
 
     @abstractmethod
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[C]:
@@ -69,6 +70,11 @@ class Mirror(ABC, Generic[C]):
         watch = self._watch  # read once: any thread may call this
         silence = None if watch is None else watch.silence
         return self._backend.now() - self._read_at if silence is None else silence
+
+    @property
+    def history_lost(self) -> bool:
+        """Whether the store has lost data since the range was last read. It is still True during `replace`."""
+        return self._backend.history_lost_at != self._history_lost_at
 
     async def next(self, deadline: float | None) -> list[C]:
         """Wait for the next changes. The first call returns the existing entries, if any.
@@ -95,7 +101,7 @@ class Mirror(ABC, Generic[C]):
                     return changes
 
     async def _step(self, deadline: float | None) -> list[C]:
-        if not self._since:
+        if not self._since or self.history_lost:
             attempt = self._backend.now() + ATTEMPT_SECONDS
             return await self.read(attempt if deadline is None else min(attempt, deadline))
         watch = self._watch  # read once: another thread may call `close`
@@ -118,7 +124,9 @@ class Mirror(ABC, Generic[C]):
         self._read_at = self._backend.now()
         self._since = found.header.revision + 1
         self._newest = found.newest
-        return self.replace(found.items, found.header.revision)
+        changes = self.replace(found.items, found.header.revision)
+        self._history_lost_at = self._backend.history_lost_at
+        return changes
 
     async def _pause(self, deadline: float | None, error: CoordError) -> None:
         until = self._backend.now() + PAUSE_SECONDS

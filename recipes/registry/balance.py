@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 import random
 import threading
@@ -37,7 +38,7 @@ class Balance:
         self._name = name
         self._zone = None if zone is None else check_text(zone, "zone")
         self._rng = rng
-        self._turn = rng.randrange(1 << 32)  # random, so that clients that start together spread out
+        self._schedule: tuple[Sequence[Instance], list[tuple[float, int]]] = ((), [])
         self._weights: tuple[Sequence[Instance], Sequence[Instance], list[int]] = ((), (), [])
 
     def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
@@ -54,8 +55,7 @@ class Balance:
         """
         match self._name:
             case "round_robin":
-                self._turn += 1
-                return instances[self._turn % len(instances)]
+                return self._next_in_turn(instances)
             case "random":
                 return self._rng.choice(instances)
             case "least_loaded":
@@ -68,6 +68,19 @@ class Balance:
                 return max(instances, key=lambda each: _score(key, each))
         return self._weighted(instances)
 
+    def _next_in_turn(self, instances: Sequence[Instance]) -> Instance:
+        """Smooth weighted round robin: each instance is due once every 1 / weight rounds, and the earliest is chosen.
+
+        The first turns are random, so that clients that start together spread out.
+        """
+        if instances is not self._schedule[0]:
+            first_turns = ((self._rng.random() * _interval(each), index) for index, each in enumerate(instances))
+            self._schedule = (instances, sorted(first_turns))
+        turns = self._schedule[1]
+        due, index = turns[0]
+        heapq.heapreplace(turns, (due + _interval(instances[index]), index))
+        return instances[index]
+
     def _weighted(self, instances: Sequence[Instance]) -> Instance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
         if instances is not self._weights[0]:
@@ -78,6 +91,10 @@ class Balance:
 
 
 _MAX_WEIGHT: Final = 10**18  # a stored weight may be too large for a float
+
+
+def _interval(instance: Instance) -> float:
+    return 1 / min(instance.weight, _MAX_WEIGHT)
 
 
 def _score(key: bytes, instance: Instance) -> float:
@@ -199,7 +216,9 @@ class Picker:
         if not changed and now < self._candidates_until:
             return self._candidates
         if changed:
-            instances = {**retained, **snapshot._copy()}
+            registered = snapshot._copy()
+            reused = {each.address for each in registered.values()}
+            instances = {key: each for key, each in retained.items() if each.address not in reused} | registered
             self._usable = [(key, each) for key, each in sorted(instances.items()) if each.available]
             self._snapshot, self._retained = snapshot, retained
         ejected: Collection[bytes] = self._ejections.ejected({key for key, _ in self._usable}, now)

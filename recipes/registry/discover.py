@@ -18,18 +18,19 @@ from coord._core.keys import prefix_end
 from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox, async_in_thread
-from coord.errors import NoInstances, UsageError
+from coord.errors import CallTimeout, NoInstances, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.members import ChangeKind, MemberMirror, by_age, member_changes
 from coord.recipes._base.names import check_text_mapping
 from coord.recipes._base.snapshot import Pairs
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
+from coord.recipes.registry.addresses import AddressIndex
 from coord.recipes.registry.balance import Balance, BalanceName, Picker
 from coord.recipes.registry.drain import Drain, parse_drain
 from coord.recipes.registry.instance import LEAVING, Instance, from_json, parse_instance, service_prefix, to_json
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.panic_mode import PANIC_THRESHOLD, PanicMode
+from coord.recipes.registry.panic_mode import PanicMode
 
 logger = logging.getLogger("coord.registry")
 
@@ -52,6 +53,8 @@ class InstanceChange:
 class InstanceMirror(MemberMirror[Instance, InstanceChange]):
     """The instances of a service, excluding those that are LEAVING or lack one of the `tags`.
 
+    If the store loses its data, each missing instance is kept for its TTL, within which it registers again.
+
     Attributes:
         from_file: True while the instances come from a state file and the server has not responded yet.
     """
@@ -71,6 +74,8 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         self._tags = tags.items()
         self._panic_mode = panic_mode or PanicMode(0)
         self._drains: dict[bytes, Drain] = {}
+        self._addresses = AddressIndex()
+        self._kept_until: dict[bytes, float] = {}  # the instances that the store has lost
         self.from_file = False
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[InstanceChange]:
@@ -78,7 +83,37 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         items = list(items)
         self._drains = {item.key: drain for item in items if (drain := self._parse_drain(item))}
         self._drain_retained()
-        return super().replace((item for item in items if item.key not in self._drains), revision)
+        stored = {item.key: self._load(item) for item in items if item.key not in self._drains}
+        missing = {key: each for key, each in self._addresses.instances.items() if key not in stored}
+        kept = self._keep(missing)
+        return self._update({**dict.fromkeys(missing), **kept, **stored}, revision)
+
+    def _keep(self, missing: Mapping[bytes, Instance]) -> dict[bytes, Instance]:
+        """Return the instances that stay in use although a read did not find them."""
+        now, lost = self._backend.now(), self.history_lost
+        self._kept_until = {
+            key: self._kept_until.get(key, now + each._ttl)
+            for key, each in missing.items()
+            if lost or key in self._kept_until
+        }
+        # Revisions of the lost history must not outrank a new registration of the same address.
+        return {key: replace(missing[key], revision=0) for key in self._kept_until}
+
+    async def _step(self, deadline: float | None) -> list[InstanceChange]:
+        # While the server is unreachable, no instance can register again, so none is dropped before the next read.
+        if not self._kept_until or not self._since:
+            return await super()._step(deadline)
+        until = min(self._kept_until.values())
+        if until > (now := self._backend.now()):
+            try:
+                return await super()._step(until if deadline is None else min(until, deadline))
+            except CallTimeout:
+                if self._backend.now() < until:
+                    raise
+                return []
+        expired = [key for key, end in self._kept_until.items() if end <= now]
+        self._kept_until = {key: end for key, end in self._kept_until.items() if end > now}
+        return self._update(dict.fromkeys(expired), self.revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[InstanceChange]:
         """Apply the events of one revision. A change to the drains can affect every instance."""
@@ -87,6 +122,7 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         for event in events:
             if (drain := self._parse_drain(event.item)) is None:
                 stored[event.item.key] = self._load(event.item) if event.kind is EventKind.PUT else None
+                self._kept_until.pop(event.item.key, None)
                 continue
             drains_changed = True
             if event.kind is EventKind.PUT:
@@ -97,6 +133,9 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
             self._drain_retained()
             stored = {key: each and self._apply_drains(each) for key, each in {**self._values, **stored}.items()}
         return self._update(stored, revision)
+
+    def _update(self, stored: Mapping[bytes, Instance | None], revision: int) -> list[InstanceChange]:
+        return super()._update(self._addresses.update(stored), revision)
 
     def _parse_drain(self, item: KeyValue) -> Drain | None:
         return parse_drain(item) if self._layout == "coord" else None
@@ -155,10 +194,10 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
     Args:
         service: The name of the service; empty for all services.
         balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
-            "zone_first".
+            "zone_first". Defaults to "round_robin", which respects weights, or to "zone_first" if `zone` is given.
         zone: The caller's zone, for ``balance="zone_first"``.
-        panic_threshold: If instances vanish within seconds of each other and less than this fraction remains, `pick`
-            keeps using the vanished instances for a minute. 0 disables panic mode.
+        panic_threshold: Enables panic mode: if instances vanish within seconds of each other without deregistering, and
+            less than this fraction remains, `pick` keeps using them for a minute.
         tags: Include only instances whose metadata contains all of these entries.
         layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
             and CoreDNS.
@@ -183,9 +222,9 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         client: RecipeClient,
         service: str,
         *,
-        balance: BalanceName = "round_robin",
+        balance: BalanceName | None = None,
         zone: str | None = None,
-        panic_threshold: float = PANIC_THRESHOLD,
+        panic_threshold: float = 0,
         tags: Mapping[str, str] | None = None,
         layout: Layout = "coord",
         cache: str | os.PathLike[str] | None = None,
@@ -197,6 +236,8 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         self._panic_threshold = panic_threshold
         self._tags = check_text_mapping(tags, "tags")
         PanicMode(self._panic_threshold)  # called only for validation
+        if balance is None:
+            balance = "round_robin" if zone is None else "zone_first"
         # Use a private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
         self._has_consumer = cache is not None
@@ -208,7 +249,8 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
     def instances(self) -> tuple[Instance, ...]:
         """The registered instances, oldest first. They are updated in the background, so this sends no request.
 
-        While the server is unreachable, these are the last known instances; see `stale`.
+        While the server is unreachable, these are the last known instances; see `stale`. If the store loses its data,
+        each instance stays for its TTL, so that it can register again.
 
         Raises:
             UsageError: If the view has not been opened.

@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from coord._core.backend import Backend
 from coord._core.callables import is_async
@@ -20,6 +20,8 @@ from coord._core.validation import check_int
 from coord.errors import CallTimeout, CheckFailed, UsageError
 
 logger = logging.getLogger("coord.registry")
+
+DEFAULT_TIMEOUT_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +41,18 @@ class Check:
     failures: int
 
 
-def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duration, failures: int) -> Check | None:
+def make_check(
+    call: Callable[[], Any] | None, every: Duration, timeout: Duration | None, failures: int
+) -> Check | None:
     """Validate the arguments and return the health check, or None if `call` is None.
 
     Raises:
         UsageError: If an argument is invalid.
     """
-    period, limit = seconds(every, "check_every"), seconds(timeout, "check_timeout")
+    period = seconds(every, "check_every")
+    if not period:
+        raise UsageError("check_every must be greater than 0")
+    limit = min(DEFAULT_TIMEOUT_SECONDS, period) if timeout is None else seconds(timeout, "check_timeout")
     if not 0 < limit <= period:
         raise UsageError(f"check_timeout must be above 0 and at most check_every ({period:g} s), got {timeout!r}")
     check_int(failures, "check_failures", minimum=1)

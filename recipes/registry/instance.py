@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
 from coord._core.model import KeyValue
-from coord._core.validation import check_int
+from coord._core.validation import check_int, check_number
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN, check_member
 from coord.recipes._base.frozen import FrozenDict
@@ -26,6 +26,8 @@ from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 UP: Final = "up"
 UNHEALTHY: Final = "unhealthy"
 LEAVING: Final = "leaving"
+
+DEFAULT_TTL: Final = 10
 
 SERVICES_PREFIX: Final = b"coord/services/"
 
@@ -46,6 +48,7 @@ class Instance:
             version of coord.
         layout: The format in which the instance is stored.
         drained: Whether a drain applies to the instance; see `coord.drains`.
+        superseded: Whether a newer registration of the service has the same address, as after a crash and a restart.
     """
 
     service: str
@@ -58,6 +61,8 @@ class Instance:
     state: str = UP
     layout: Layout = "coord"
     drained: bool = False
+    superseded: bool = False
+    _ttl: float = field(default=DEFAULT_TTL, repr=False, compare=False)
     _report: Callable[[Instance], None] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -72,8 +77,8 @@ class Instance:
 
     @property
     def available(self) -> bool:
-        """Whether the instance is up, is not drained, and has a nonzero weight."""
-        return self.state == UP and self.weight > 0 and not self.drained
+        """Whether the instance is up, is neither drained nor superseded, and has a nonzero weight."""
+        return self.state == UP and self.weight > 0 and not self.drained and not self.superseded
 
     def failed(self) -> None:
         """Report a failed request. The view that picked this instance ejects it temporarily.
@@ -96,6 +101,8 @@ class Instance:
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
         stored = {"address": self.address, "metadata": self.metadata, "weight": self.weight, "zone": self.zone}
+        if self._ttl != DEFAULT_TTL:
+            stored["ttl"] = self._ttl
         return encode_json(stored if self.state == UP else {**stored, "state": self.state}, ensure_ascii=False)
 
 
@@ -170,7 +177,8 @@ def _parse(item: KeyValue) -> Instance:
     service, _, name = item.key.removeprefix(SERVICES_PREFIX).decode("ascii").partition("/")
     stored: Any = json.loads(item.value)
     known = {option: stored[option] for option in ("metadata", "weight", "zone", "state") if option in stored}
-    return new_instance(unquote(service, errors="strict"), stored["address"], id=name, **known)
+    ttl = check_number(stored.get("ttl", DEFAULT_TTL), "ttl", minimum=0)
+    return new_instance(unquote(service, errors="strict"), stored["address"], id=name, _ttl=ttl, **known)
 
 
 def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance:

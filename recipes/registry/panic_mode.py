@@ -1,7 +1,7 @@
 """Panic mode: keeps using instances that all disappeared at the same time.
 
-If most instances disappear within seconds without deregistering, the cause is more likely the store or the network than
-the instances themselves.
+If most instances disappear within seconds without deregistering, the cause may be the network. It may just as well be a
+crash loop or a scale-down that kills them, so panic mode is disabled by default.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ logger = logging.getLogger("coord.registry")
 NONE_RETAINED: Final[Mapping[bytes, Instance]] = MappingProxyType({})
 
 
-PANIC_THRESHOLD: Final = 0.5
 PANIC_WINDOW_SECONDS: Final = 15.0
 """10-second leases that stop being renewed expire within 5 s of each other."""
 

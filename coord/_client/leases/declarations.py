@@ -73,6 +73,7 @@ class Declaration:
         admitted: Whether the keeper has checked for other declarations of the same key.
         session: The session whose lease the key is or will be attached to.
         last_error: The error of the last request, reported if a caller times out.
+        shutdown_farewell: The final value to write if the key is still kept when the keeper is closed.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class Declaration:
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
         self._ended_with: CoordError | None = None
         self.last_error: CoordError | None = None
+        self.shutdown_farewell: bytes | None = None
         self._missing_logged = False
         self._listeners = Listeners()
         self._backoff = Backoff(first=0.1, limit=2.0)

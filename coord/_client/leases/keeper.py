@@ -259,6 +259,9 @@ class Keeper:
         self._run_commands()
         now = self._context.clock()
         self._farewell_deadline = now + (deadline - now) / 2
+        for declaration in tuple(self.declarations):
+            if declaration.shutdown_farewell is not None:
+                declaration.withdraw(declaration.shutdown_farewell)
         self._end_unneeded_while_closing(now)
         self._remove_ended_sessions()
         self._run_callbacks()

@@ -28,6 +28,8 @@ def state_of(instance: Instance) -> str:
     """Return "up", or the reason why an instance receives no requests."""
     if instance.drained:
         return "drained"
+    if instance.superseded:
+        return "superseded"
     return "weight 0" if instance.state == "up" and not instance.weight else clip(instance.state, 20)
 
 

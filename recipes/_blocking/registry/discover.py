@@ -27,7 +27,7 @@ from coord.recipes.registry.balance import Balance, BalanceName, Picker
 from coord.recipes.registry.discover import SAVE_SECONDS, InstanceChange, InstanceMirror, _as_bytes, logger
 from coord.recipes.registry.instance import Instance, service_prefix, to_json
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.panic_mode import PANIC_THRESHOLD, PanicMode
+from coord.recipes.registry.panic_mode import PanicMode
 
 
 class View(LiveView[InstanceMirror, InstanceChange]):
@@ -39,10 +39,10 @@ class View(LiveView[InstanceMirror, InstanceChange]):
     Args:
         service: The name of the service; empty for all services.
         balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
-            "zone_first".
+            "zone_first". Defaults to "round_robin", which respects weights, or to "zone_first" if `zone` is given.
         zone: The caller's zone, for ``balance="zone_first"``.
-        panic_threshold: If instances vanish within seconds of each other and less than this fraction remains, `pick`
-            keeps using the vanished instances for a minute. 0 disables panic mode.
+        panic_threshold: Enables panic mode: if instances vanish within seconds of each other without deregistering, and
+            less than this fraction remains, `pick` keeps using them for a minute.
         tags: Include only instances whose metadata contains all of these entries.
         layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
             and CoreDNS.
@@ -67,9 +67,9 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         client: RecipeClient,
         service: str,
         *,
-        balance: BalanceName = "round_robin",
+        balance: BalanceName | None = None,
         zone: str | None = None,
-        panic_threshold: float = PANIC_THRESHOLD,
+        panic_threshold: float = 0,
         tags: Mapping[str, str] | None = None,
         layout: Layout = "coord",
         cache: str | os.PathLike[str] | None = None,
@@ -81,6 +81,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         self._panic_threshold = panic_threshold
         self._tags = check_text_mapping(tags, "tags")
         PanicMode(self._panic_threshold)  # called only for validation
+        if balance is None:
+            balance = "round_robin" if zone is None else "zone_first"
         # Use a private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
         self._has_consumer = cache is not None
@@ -92,7 +94,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
     def instances(self) -> tuple[Instance, ...]:
         """The registered instances, oldest first. They are updated in the background, so this sends no request.
 
-        While the server is unreachable, these are the last known instances; see `stale`.
+        While the server is unreachable, these are the last known instances; see `stale`. If the store loses its data,
+        each instance stays for its TTL, so that it can register again.
 
         Raises:
             UsageError: If the view has not been opened.

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Unpack
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout
+from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
@@ -52,7 +52,8 @@ class Registration(Ephemeral[Instance]):
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
         check_every: The interval between calls to `check`.
-        check_timeout: How long a call to `check` may take before it counts as a failure.
+        check_timeout: How long a call to `check` may take before it counts as a failure. Defaults to 5 seconds, or
+            to `check_every` if that is shorter.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
         timeout: The timeout for opening the registration.
@@ -83,12 +84,13 @@ class Registration(Ephemeral[Instance]):
         id: str | None = None,  # noqa: A002  # the name of the field
         check: Callable[[], object] | None = None,
         check_every: Duration = 10.0,
-        check_timeout: Duration = 5.0,
+        check_timeout: Duration | None = None,
         check_failures: int = 3,
         layout: Layout = "coord",
         timeout: Timeout = DEFAULT,
     ) -> None:
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
+        instance = replace(instance, _ttl=ttl_seconds(ttl))
         checked = make_check(check, check_every, check_timeout, check_failures)
         check_callback(check)
         self._checker: HealthChecker | None = None
@@ -150,6 +152,11 @@ class Registration(Ephemeral[Instance]):
             # The checker must not keep a scoped registration alive.
             self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
             self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
+
+    def _store(self, value: Instance) -> None:
+        super()._store(value)
+        if self._declared is not None and (last := self._last_value(value)) is not None:
+            self._declared.set_farewell(last._encode())
 
     def _last_value(self, value: Instance) -> Instance | None:
         # Other layouts have no state field, so their readers would keep using the instance.

@@ -43,6 +43,20 @@ def test_round_robin_chooses_each_instance_in_turn(count: int, seed: int) -> Non
         assert {how.choose(among, None, {}).id for _ in among} == {each.id for each in among}
 
 
+@given(weights, st.integers(0, 99))
+def test_round_robin_gives_each_instance_its_weight_in_every_round(heavy: list[int], seed: int) -> None:
+    among, how = made(*heavy), balance("round_robin", seed=seed)
+    for _ in range(3):
+        assert Counter(how.choose(among, None, {}) for _ in range(sum(heavy))) == dict(zip(among, heavy, strict=True))
+
+
+def test_round_robin_spreads_the_turns_of_an_instance() -> None:
+    among, how = made(50, 50, 1), balance("round_robin")
+    turns = "".join(how.choose(among, None, {}).id[-1] for _ in range(300))
+    assert "00" not in turns
+    assert "11" not in turns
+
+
 def test_round_robin_starts_at_a_random_instance() -> None:
     among = made(*[1] * 10)
     firsts = Counter(balance("round_robin", seed=seed).choose(among, None, {}).id for seed in range(200))
@@ -108,7 +122,7 @@ def test_sticky_is_the_same_in_every_process() -> None:
 
 def test_weights_too_large_for_a_float() -> None:
     among = made(1, 10**400)
-    for name in ("weighted", "least_loaded", "sticky"):
+    for name in ("round_robin", "weighted", "least_loaded", "sticky"):
         assert balance(name).choose(among, b"k", {}) is among[1]
 
 

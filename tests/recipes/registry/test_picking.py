@@ -149,7 +149,7 @@ def test_a_failed_instance_is_ejected_by_this_view_only(place: Place, client: Mo
 def test_panic_mode(place: Place, client: Moved) -> None:
     for name in "abc":
         register(place, name)
-    with View(client, "s") as view:
+    with View(client, "s", panic_threshold=0.5) as view:
         changes = view.changes()
         assert not view.in_panic_mode
         for name in "abc":

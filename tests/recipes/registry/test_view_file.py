@@ -133,7 +133,7 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
     file, place = tmp_path / "s.json", Place()
     for address in ("a:1", "b:1", "c:1"):
         register(place, address)
-    with View(Client(place), "s", cache=file) as view:
+    with View(Client(place), "s", cache=file, panic_threshold=0.5) as view:
         saved(view)
         place.clock.advance(11)
         place.server.expire()

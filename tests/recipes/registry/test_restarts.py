@@ -1,0 +1,88 @@
+"""What a view shows when instances exit or restart, and when the store loses its data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coord.errors import NoInstances
+from coord.ops import Delete, Txn
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
+from tests.recipes.registry.test_view_file import Client, addresses, catches_up, register
+from tests.support.direct_backend import Place, registration_of
+
+
+def store(place: Place, name: str, address: str, **facts: Any) -> None:
+    instance = new_instance("s", address, id=name, **facts)
+    place.server.put(instance.key, instance._encode())
+
+
+def picked(view: View) -> set[str]:
+    for _ in range(3):
+        catches_up(view)
+    try:
+        return {view.pick().id for _ in range(10)}
+    except NoInstances:
+        return set()
+
+
+def test_the_newest_registration_decides_for_its_address() -> None:
+    place = Place()
+    store(place, "old", "a:1", metadata={"v": "1"})
+    with View(Client(place), "s") as view, View(Client(place), "s", tags={"v": "1"}) as tagged:
+        store(place, "new", "a:1", state=UNHEALTHY)
+        assert picked(view) == picked(tagged) == set()
+        assert [(each.id, each.available) for each in view.instances] == [("old", False), ("new", False)]
+        store(place, "new", "a:1")
+        store(place, "old", "a:1", metadata={"v": "1"}, weight=2)
+        assert (picked(view), picked(tagged)) == ({"new"}, set())
+        store(place, "new", "a:1", state=LEAVING)
+        assert picked(view) == picked(tagged) == {"old"}
+
+
+def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
+    place = Place()
+    for name in "abc":
+        store(place, name, f"{name}:1")
+    with View(Client(place), "s") as view, View(Client(place), "s", panic_threshold=0.5) as panicking:
+        place.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
+        store(place, "new", "a:1", state=UNHEALTHY)
+        assert (picked(view), picked(panicking)) == (set(), {"b", "c"})
+
+
+def test_instances_whose_clients_shut_down_have_deregistered() -> None:
+    place = Place()
+    registrations = [register(place, f"{name}:1") for name in "abc"]
+    with View(Client(place), "s", panic_threshold=0.5) as view:
+        for client in place.clients:
+            client.keeper.close(client.now() + 1)
+            client.keep()
+        assert (picked(view), view.instances) == (set(), ())
+    assert not any(each.closed for each in registrations)
+
+
+def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
+    place = Place()
+    for name, ttl in (("a", 10), ("b", 10), ("c", 10), ("d", 30)):
+        registration_of(Client(place, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
+    with View(client := Client(place), "s") as view:
+        place.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
+        client.history_lost_at = client.now()
+        assert picked(view) == set("abcd")
+        store(place, "a", "a:1")
+        store(place, "x", "b:1", state=UNHEALTHY)
+        assert picked(view) == set("acd")
+        place.clock.advance(10)
+        assert picked(view) == set("ad")
+        place.clock.advance(20)
+        assert (picked(view), addresses(view)) == ({"a"}, ["a:1", "b:1"])
+
+
+def test_defaults_fit_the_other_arguments() -> None:
+    place = Place()
+    Registration(Client(place), "s", "a:1", check=bool, check_every=2).close()
+    store(place, "near", "a:1", zone="z")
+    store(place, "far", "b:1")
+    with View(Client(place), "s", zone="z") as view:
+        assert picked(view) == {"near"}
