@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import re
@@ -9,7 +10,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from coord._core import fork
@@ -25,27 +26,27 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
     The address comes from `given`, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A missing
     port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address.
 
-    The sockets of prometheus_client are ignored, as are all blocking sockets if the server runs on an `event_loop`,
-    which cannot serve them. Such ports usually open before the server's and would be mistaken for it.
+    Blocking sockets are ignored if the server runs on an `event_loop`, which cannot serve them.
 
     Raises:
         UsageError: If no port is given and the process listens on several.
     """
-    given = given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
+    given = _advertised(given)
     sockets = listening.listeners()
     if not sockets:
         return None
     if "//" in given:
         return given  # a URL
-    # POD_IP can be an IPv6 address without brackets.
-    parts = urlsplit(f"//[{given}]" if given.count(":") > 1 and "[" not in given else f"//{given}")
-    host, port = parts.hostname or "", parts.port
+    host, port = _host_and_port(given)
     if port is None:
-        found = sorted(_without_side_ports(sockets, event_loop))
+        found = sorted(each.address for each in sockets if each.address and not (event_loop and each.blocking))
         if not found:
             return None
-        if len({number for _, number in found}) > 1:
-            raise UsageError(f"this process listens on several ports, {found}: include the port in the address")
+        if len(ports := sorted({number for _, number in found})) > 1:
+            raise UsageError(
+                f"this process listens on several ports ({', '.join(map(str, ports))}); name the one to register in"
+                " the address or in COORD_ADVERTISE, as 'HOST:PORT' or ':PORT'"
+            )
         host, port = host or found[0][0], found[0][1]
     if host in ANY_HOST:
         host = _own_address()
@@ -57,15 +58,30 @@ def async_served_address(given: str | None = None) -> str | None:
     return served_address(given, event_loop=True)
 
 
-def _without_side_ports(sockets: list[listening.Listener], event_loop: bool) -> list[tuple[str, int]]:
-    ignored = set()
-    for thread in threading.enumerate():
-        # prometheus_client keeps no list of its servers. Each runs `serve_forever` in a thread.
-        server: Any = getattr(getattr(thread, "_target", None), "__self__", None)
-        if type(server).__module__.startswith("prometheus_client."):
-            ignored.add(server.server_port)
-    addresses = [each.address for each in sockets if each.address and not (event_loop and each.blocking)]
-    return [address for address in addresses if address[1] not in ignored]
+def check_ports(given: str | None) -> None:
+    """Raise `UsageError` if no port is given and the process listens on several."""
+    served_address(given)
+
+
+async def async_check_ports(given: str | None) -> None:
+    """Like `check_ports`, but in a thread, because a busy server has thousands of sockets."""
+    await asyncio.to_thread(async_served_address, given)
+
+
+def detects_port(given: str | None) -> bool:
+    """Return whether `served_address` takes the port from the listening socket."""
+    given = _advertised(given)
+    return "//" not in given and _host_and_port(given)[1] is None
+
+
+def _advertised(given: str | None) -> str:
+    return given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
+
+
+def _host_and_port(address: str) -> tuple[str, int | None]:
+    # POD_IP can be an IPv6 address without brackets.
+    parts = urlsplit(f"//[{address}]" if address.count(":") > 1 and "[" not in address else f"//{address}")
+    return parts.hostname or "", parts.port
 
 
 def _own_address() -> str:

@@ -23,7 +23,7 @@ from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
-from coord.errors import ClosedError, CoordError
+from coord.errors import ClosedError, CoordError, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
@@ -33,7 +33,9 @@ from coord.recipes.registry.listening import (
     Claim,
     GunicornMaster,
     async_before_worker_exit,
+    async_check_ports,
     async_served_address,
+    detects_port,
     id_of_address,
 )
 from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
@@ -43,6 +45,9 @@ T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.1
 """Interval for polling the listening socket and the claim."""
+
+MAX_PORT_CHECK_SECONDS: Final = 5.0
+"""The longest interval between checks for a second port. A check visits every file descriptor, so it backs off."""
 
 HANDOVER_SECONDS: Final = 0.5
 """Timeout of each request that hands the registration over to the next worker."""
@@ -55,8 +60,10 @@ class AsyncServing(Checked):
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
-    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
+    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
+    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
+    servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -166,14 +173,26 @@ class AsyncServing(Checked):
     async def _register(self, backend: Backend, address: str) -> None:
         with closing(Claim(self._service, address)) as claim:
             await run_async(_eventually(backend, claim.take))
+            async_served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
             registration = AsyncRegistration(self._client, self._service, address, **options)
             registration._shared = True
             async with registration:
                 try:
-                    await run_async(backend.sleep(until=inf))
-                finally:
+                    await self._watch_ports(backend)
+                except UsageError:
+                    raise  # the address may be wrong, so it must not outlive this worker
+                except BaseException:
                     await self._hand_over(claim, registration.instance.key)
+                    raise
+
+    async def _watch_ports(self, backend: Backend) -> None:
+        """Run until stopped. Raise `UsageError` if a second port appears, because the first may be a metrics port."""
+        pause = POLL_SECONDS if detects_port(self._address) else inf
+        while True:
+            await run_async(backend.sleep(until=backend.now() + pause))
+            await async_check_ports(self._address)
+            pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     async def _hand_over(self, claim: Claim, key: bytes) -> None:
         """Let another worker replace the registration without a gap."""

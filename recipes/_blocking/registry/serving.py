@@ -13,16 +13,24 @@ from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
-from coord.errors import ClosedError, CoordError
+from coord.errors import ClosedError, CoordError, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
-from coord.recipes.registry.listening import Claim, GunicornMaster, before_worker_exit, id_of_address, served_address
+from coord.recipes.registry.listening import (
+    Claim,
+    GunicornMaster,
+    before_worker_exit,
+    check_ports,
+    detects_port,
+    id_of_address,
+    served_address,
+)
 from coord.recipes.registry.register import RegisterOptions
-from coord.recipes.registry.serving import HANDOVER_SECONDS, POLL_SECONDS, _eventually, logger
+from coord.recipes.registry.serving import HANDOVER_SECONDS, MAX_PORT_CHECK_SECONDS, POLL_SECONDS, _eventually, logger
 
 
 class Serving(Checked):
@@ -32,8 +40,10 @@ class Serving(Checked):
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
-    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
+    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
+    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
+    servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -143,14 +153,26 @@ class Serving(Checked):
     def _register(self, backend: Backend, address: str) -> None:
         with closing(Claim(self._service, address)) as claim:
             run_blocking(_eventually(backend, claim.take))
+            served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True
             with registration:
                 try:
-                    run_blocking(backend.sleep(until=inf))
-                finally:
+                    self._watch_ports(backend)
+                except UsageError:
+                    raise  # the address may be wrong, so it must not outlive this worker
+                except BaseException:
                     self._hand_over(claim, registration.instance.key)
+                    raise
+
+    def _watch_ports(self, backend: Backend) -> None:
+        """Run until stopped. Raise `UsageError` if a second port appears, because the first may be a metrics port."""
+        pause = POLL_SECONDS if detects_port(self._address) else inf
+        while True:
+            run_blocking(backend.sleep(until=backend.now() + pause))
+            check_ports(self._address)
+            pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     def _hand_over(self, claim: Claim, key: bytes) -> None:
         """Let another worker replace the registration without a gap."""

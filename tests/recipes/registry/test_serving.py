@@ -6,9 +6,7 @@ import os
 import signal
 import socket
 import threading
-from contextlib import ExitStack
 
-import prometheus_client
 import pytest
 
 import coord
@@ -31,6 +29,7 @@ def port(monkeypatch):
 @pytest.mark.parametrize(
     ("given", "environment", "address"),
     [
+        (":81", {}, "10.0.0.7:81"),
         ("shop.example", {"COORD_ADVERTISE": "10.0.0.8:80"}, "shop.example:8080"),
         (None, {"COORD_ADVERTISE": "10.0.0.8:80", "POD_IP": "10.0.0.9"}, "10.0.0.8:80"),
         (None, {"POD_IP": "fd00::9"}, "[fd00::9]:8080"),
@@ -46,28 +45,34 @@ def test_the_address(port, monkeypatch, given, environment, address):
 
 def test_a_process_with_several_ports_must_name_one(monkeypatch):
     listen_on(monkeypatch, ("127.0.0.1", 80), ("127.0.0.1", 81))
-    with pytest.raises(coord.UsageError, match="listens on several ports"):
+    with pytest.raises(coord.UsageError, match=r"listens on several ports \(80, 81\)"):
         listening.served_address()
     assert listening.served_address("127.0.0.1:80") == "127.0.0.1:80"
 
 
-@pytest.mark.parametrize("event_loop", [False, True])
+def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, caplog, coord_client):
+    for name in ("COORD_ADVERTISE", "POD_IP"):
+        monkeypatch.delenv(name, raising=False)
+    listen_on(monkeypatch, ("127.0.0.1", 9464))
+    with coord.serving("detected", drain=0), coord.serving("named", "127.0.0.1:80", drain=0):
+        until(lambda: coord_client.instances("detected") and coord_client.instances("named"), "both are registered")
+        listen_on(monkeypatch, ("127.0.0.1", 9464), ("127.0.0.1", 80))
+        until(lambda: "several ports (80, 9464)" in caplog.text, "the error is logged")
+        assert not coord_client.instances("detected")
+        assert [each.address for each in coord_client.instances("named")] == ["127.0.0.1:80"]
+
+
 @pytest.mark.socket_table
-def test_a_side_port_that_opens_first_is_not_the_address(monkeypatch, event_loop):
+def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
     all_sockets, unrelated = system.listeners, system.listeners()
     monkeypatch.setattr(system, "listeners", lambda: [each for each in all_sockets() if each not in unrelated])
-    with ExitStack() as stack:
-        metrics, _ = prometheus_client.start_http_server(0, "127.0.0.1")
-        stack.enter_context(metrics)
-        stack.callback(metrics.shutdown)
-        if event_loop:
-            stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        assert listening.served_address(event_loop=event_loop) is None
-        server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        server.setblocking(not event_loop)
-        assert listening.served_address(event_loop=event_loop) == f"127.0.0.1:{server.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)):
+        assert listening.async_served_address() is None
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.setblocking(False)
+            assert listening.async_served_address() == f"127.0.0.1:{server.getsockname()[1]}"
 
 
 @pytest.mark.linux
