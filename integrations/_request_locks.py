@@ -1,7 +1,7 @@
 """ASGI middleware that owns the locks of requests.
 
-A dependency cannot own the locks. Depending on the FastAPI version, it exits before the body is streamed or after the
-background tasks, and a cancelled request unwinds it while a ``def`` endpoint is still running in its thread.
+A dependency cannot own the locks. It may exit before another dependency commits or, depending on the FastAPI version,
+before the body is streamed, and a cancelled request unwinds it while a ``def`` endpoint is still running in its thread.
 """
 
 from __future__ import annotations
@@ -16,12 +16,11 @@ from typing import Final
 
 import anyio
 from starlette.applications import Starlette
-from starlette.datastructures import Headers
 from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coord import aio
-from coord.errors import UsageError
+from coord.errors import LockLost, UsageError
 
 logger = logging.getLogger("coord.fastapi")
 
@@ -32,16 +31,15 @@ UNWIND_SECONDS: Final = 0.25
 
 
 class RequestLocks:
-    """The locks of one request, held until the response is complete or the handler has finished."""
+    """The locks of one request, held until it has ended, including its dependencies and background tasks."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._locked = False
+        self._guards: list[aio.Guard] = []
         self._blocks = AsyncExitStack()
         self._cancel_scope = anyio.CancelScope()
         self._abandoned = False
-        self._unsent_bytes = math.inf
-        self._withheld: list[Message] = []
+        self._responded = False
 
     @staticmethod
     def of(scope: Scope) -> RequestLocks:
@@ -58,53 +56,42 @@ class RequestLocks:
     async def hold(self, guard: aio.Guard) -> None:
         """Take ownership of an acquired lock. Losing it cancels the calling task."""
         await self._blocks.enter_async_context(guard)
-        self._locked = True
+        self._guards.append(guard)
 
     async def run(self, app: ASGIApp, scope: Scope, receive: Receive) -> None:
         """Handle the request."""
         scope[SCOPE_KEY] = self
-        async with self._blocks:
-            with self._cancel_scope:
-                await app(scope, receive, self._intercept)
+        try:
+            async with self._blocks:
+                with self._cancel_scope:
+                    await app(scope, receive, self._intercept)
+        except LockLost as error:
+            if not self._responded or error.name not in (guard.name for guard in self._guards):
+                raise  # the server must not pass off an incomplete response as a complete one
+            logger.error("a request has sent its response, but its %s", error, exc_info=error)
 
     async def cancel(self, task: asyncio.Task[None]) -> None:
         """Propagate the caller's cancellation to the task in `run`."""
         self._abandoned = True
         task.add_done_callback(_log_failure)
-        if self._locked or anyio.current_effective_deadline() == -math.inf:
+        if self._guards or anyio.current_effective_deadline() == -math.inf:
             self._cancel_scope.cancel()  # unlike Task.cancel(), this waits for worker threads
         else:
             task.cancel()
         with anyio.CancelScope(shield=True):
-            await asyncio.wait([task], timeout=UNWIND_SECONDS if self._locked else None)
+            await asyncio.wait([task], timeout=UNWIND_SECONDS if self._guards else None)
 
     async def _intercept(self, message: Message) -> None:
-        """Send a message, but release the locks before the client can consider the response complete."""
+        """Send a message, unless it starts a response although a lock is known to be lost."""
         if self._abandoned:
             return  # the code that cancelled the request sends the response
-        if not self._locked:
-            await self._send(message)
-            return
-        self._withheld.append(message)
         if message["type"] == "http.response.start":
-            self._unsent_bytes = _body_length(message)
-            if self._unsent_bytes < math.inf:
-                return  # sent with the body, so that a lost lock can still become an error response
-        elif message["type"] in ("http.response.body", "http.response.pathsend"):
-            self._unsent_bytes -= len(message.get("body", b""))
-            if not message.get("more_body"):
-                self._locked = False
-                await self._blocks.aclose()
-            elif self._unsent_bytes <= 0:
-                return
-        while self._withheld:
-            await self._send(self._withheld.pop(0))
-
-
-def _body_length(start: Message) -> float:
-    if start["status"] in (204, 304):
-        return 0
-    return float(Headers(raw=list(start.get("headers", ()))).get("content-length", math.inf))
+            for guard in self._guards:
+                if guard.lost:
+                    guard.check()
+        await self._send(message)
+        if message["type"] in ("http.response.body", "http.response.pathsend"):
+            self._responded = not message.get("more_body")
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:

@@ -110,15 +110,18 @@ class Coord:
         return self._client
 
     def lock(
-        self, name: str, *, timeout: float = 0, ttl: float = 10
+        self, name: str, *, timeout: float = 5, ttl: float = 10
     ) -> Callable[[HTTPConnection], Awaitable[aio.Guard]]:
         """A dependency that holds a lock during the request: ``Depends(coordinator.lock("report/{id}"))``.
 
         The name may refer to path parameters. The response has status 409 if the lock is not acquired within `timeout`
         seconds, and 503 if coord's server is unreachable.
 
-        The lock covers the endpoint and its streamed body, but not background tasks. It is released before the last
-        byte of the response is sent. If the request is cancelled, it is held until the request's threads have finished.
+        The lock is held until the whole request has ended, including the code after ``yield`` in dependencies,
+        background tasks, and the threads of a cancelled request. ``await held.release()`` releases it earlier. A
+        background task must not acquire the lock of its request, and a long one should release it first.
+
+        If the lock is known to be lost before the response starts, the request fails. A later loss is logged.
         """
         self._has_locks = True
 

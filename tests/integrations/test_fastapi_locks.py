@@ -1,6 +1,7 @@
 """When a request's lock is released. The applications are called through ASGI to observe each message."""
 
 import asyncio
+import contextlib
 import contextvars
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -14,7 +15,7 @@ from fastapi.testclient import TestClient
 
 import coord
 from coord.integrations.fastapi import Coord
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda _: None) -> None:
@@ -25,41 +26,47 @@ async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda 
     await app(scope, asyncio.Queue[Any]().get, send)
 
 
-@pytest.mark.parametrize(
-    ("kind", "expected"),
-    [
-        ("plain", [("start", False), (b"ab", False)]),
-        ("empty", [("start", False), (b"", False)]),
-        ("stream", [("start", True), (b"a", True), (b"b", True), ("end of body", True), (b"", False)]),
-        ("sized", [("start", True), (b"a", True), ("end of body", True), (b"b", False), (b"", False)]),
-    ],
-)
-def test_the_lock_covers_the_body_and_is_free_before_the_last_byte(coord_client, kind, expected):
+@pytest.mark.parametrize("early", [False, True], ids=["to the end", "released early"])
+def test_the_lock_covers_the_body_background_tasks_and_dependencies(coord_client, early):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan)
-    seen = []
+    locked = {}
 
-    def note(what: object) -> None:
-        seen.append((what, coord_client.lock("report").holder() is not None))
+    def note(what: str) -> None:
+        locked[what] = coord_client.lock("report").locked()
 
-    async def body() -> AsyncIterator[bytes]:
+    def database() -> Iterator[None]:
+        yield
+        note("commit")
+
+    def body() -> Iterator[bytes]:
         yield b"a"
-        yield b"b"
-        note("end of body")
+        note("body")
 
-    @app.get("/", dependencies=[Depends(bound.lock("report"))])
-    async def report(later: BackgroundTasks) -> Response:
+    @app.get("/", dependencies=[Depends(database)])
+    async def report(
+        held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))], later: BackgroundTasks
+    ) -> Response:
+        if early:
+            await held.release()
         later.add_task(note, "background")
-        if kind in ("stream", "sized"):
-            return StreamingResponse(body(), headers={"content-length": "2"} if kind == "sized" else {})
-        return Response(b"ab") if kind == "plain" else Response(status_code=204)
+        return StreamingResponse(body())
 
-    async def main() -> None:
-        async with bound.lifespan(app):
-            await get(app, "/", lambda message: note(message.get("body", "start")))
+    with TestClient(app) as browser:
+        assert browser.get("/").text == "a"
+        note("afterwards")
+    assert locked == {"body": not early, "background": not early, "commit": not early, "afterwards": False}
 
-    asyncio.run(main())
-    assert seen == [*expected, ("background", False)]
+
+def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
+    bound = Coord()
+    app = FastAPI(lifespan=bound.lifespan)
+    app.get("/", dependencies=[Depends(bound.lock("report"))])(lambda: None)
+    with TestClient(app) as browser:
+        with coord_client.lock("report"):
+            response = in_thread(lambda: browser.get("/"))
+            until(lambda: len(coord_client.lock("report").contenders()) == 2, "the request waits")
+        assert response().status_code == 200
 
 
 @pytest.mark.parametrize("path", ["/endpoint", "/stream"])
@@ -127,16 +134,40 @@ def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_clien
     asyncio.run(main())
 
 
-def test_a_loss_that_only_the_release_reveals_fails_the_request(coord_client):
+@pytest.mark.parametrize("when", ["endpoint", "body", "background"])
+def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, caplog, when):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan)
+    sent: list[Any] = []
 
     @app.get("/")
-    async def report(held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))]) -> None:
-        coord_client.delete(held.key)
+    async def report(
+        held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))], later: BackgroundTasks
+    ) -> Response:
+        async def lose(now: str) -> None:
+            if now == when:
+                coord_client.delete(held.key)
+                with contextlib.suppress(coord.LockLost):
+                    await held.put("key", "value")  # reveals the loss; the cancellation arrives at the next wait
+                if now != "endpoint":
+                    await asyncio.Event().wait()
 
-    with TestClient(app, raise_server_exceptions=False) as browser:
-        assert browser.get("/").status_code == 500
+        async def body() -> AsyncIterator[bytes]:
+            await lose("body")
+            yield b"a"
+
+        await lose("endpoint")
+        later.add_task(lose, "background")
+        return StreamingResponse(body()) if when == "body" else Response(background=later)
+
+    async def main() -> None:
+        async with bound.lifespan(app):
+            with contextlib.nullcontext() if when == "background" else pytest.raises(coord.LockLost):
+                await get(app, "/", sent.append)
+
+    asyncio.run(main())
+    assert sent[0]["status"] == (500 if when == "endpoint" else 200)
+    assert ("has sent its response, but its lock 'report' was lost" in caplog.text) == (when == "background")
 
 
 def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client):
