@@ -10,10 +10,12 @@ Go's ``concurrency.Mutex`` and ``concurrency.Election`` use the same layout, so 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.keys import as_text, prefix_end
@@ -25,7 +27,11 @@ from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_
 from coord.recipes._base.retry import Retrier, timeout_error
 from coord.recipes._base.waiting import AcquireOptions
 
+logger = logging.getLogger("coord.lock")
 G = TypeVar("G")
+
+OWN_LOCK_SECONDS: Final = 3.0
+"""How long a caller may wait for a lock that it holds itself before a warning is logged."""
 
 
 class Ownership(NamedTuple):
@@ -132,6 +138,7 @@ class WaitQueue:
         ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
         try:
             fence, first = await self._join(ticket, value, retrier)
+            first = first or await self._wait_for_own_lock(ticket, fence, options)
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
@@ -150,6 +157,27 @@ class WaitQueue:
         if not joined.fence:  # possible only if the server violates atomicity
             raise PlaceLost
         return joined
+
+    async def _wait_for_own_lock(self, ticket: Ticket, fence: int, options: AcquireOptions) -> bool:
+        """If the caller itself holds the lock, wait briefly and then log a warning. Return whether the wait is over.
+
+        This is not an error, because a pool thread or a guard that was passed on can make the wait legitimate.
+        """
+        warn_at, held_by_caller = self._backend.now() + OWN_LOCK_SECONDS, options.held_by_caller
+        gives_up_sooner = not options.wait or (options.deadline is not None and options.deadline <= warn_at)
+        if gives_up_sooner or held_by_caller is None or not held_by_caller():
+            return False
+        with suppress(CallTimeout):
+            while not await self._advance(ticket, fence, options, Retrier(self._backend, warn_at, ticket.session)):
+                pass
+            return True
+        if name := held_by_caller():
+            logger.warning(
+                "this thread or task is waiting for %r, which it already holds; this is a deadlock unless other code"
+                " releases the guard. Use rlock for nested blocks",
+                name,
+            )
+        return False
 
     async def _advance(self, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
         """Return True if no contender is ahead. Otherwise wait until that may have changed."""

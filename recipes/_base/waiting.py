@@ -23,11 +23,13 @@ class AcquireOptions(NamedTuple):
         ttl: The TTL of the lease in seconds.
         deadline: When to give up, or None to wait forever.
         wait: False to give up immediately if another contender is ahead.
+        held_by_caller: Returns the name of a requested lock that the caller itself holds, if there is one.
     """
 
     ttl: float
     deadline: float | None
     wait: bool = True
+    held_by_caller: Callable[[], str | None] | None = None
 
 
 def acquire_options(backend: Backend, ttl: float, timeout: Timeout) -> AcquireOptions:
@@ -66,8 +68,8 @@ class WaitLimit(NamedTuple):
 
 def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
     """Convert a `timeout` argument. None and DEFAULT wait forever, and 0 or less does not wait."""
-    _, deadline, wait = acquire_options(backend, 0, at_least_zero(timeout))
-    return WaitLimit(deadline, wait)
+    options = acquire_options(backend, 0, at_least_zero(timeout))
+    return WaitLimit(options.deadline, options.wait)
 
 
 async def wait_on(recipe: Named, timeout: Timeout, waiting: Callable[[Retrier, WaitLimit], Awaitable[T]]) -> T:

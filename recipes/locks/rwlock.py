@@ -51,8 +51,8 @@ class AsyncWriteLock(_AsyncSide):
 class AsyncRWLock(Checked):
     """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests
-    the write lock deadlocks.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant: a reader that requests
+    the write lock deadlocks, and so does one that requests the read lock again while a writer is waiting.
 
     Args:
         name: The name of the lock.
@@ -67,7 +67,7 @@ class AsyncRWLock(Checked):
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
-        ...     async with stock.read(), stock.read():
+        ...     async with stock.read():
         ...         await stock.write().acquire(blocking=False) is False
         ...     async with stock.write() as held:
         ...         answer = await held.put("apples", "12")

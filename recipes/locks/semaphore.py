@@ -220,6 +220,9 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     def _scopes(self) -> Collection[bytes]:
         return (permit_count_of(self._key),)
 
+    def _capacity(self) -> int:
+        return self.value
+
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self.value)
 

@@ -157,6 +157,15 @@ class Acquirable(Guarded[A]):
         """Return an identifier for each lock that this object stands for. Objects that contend share one."""
         return (self._key,)
 
+    def _capacity(self) -> int:
+        """Return how many guards it takes to block another acquisition."""
+        return 1
+
+    def _held_by(self, backend: Backend, caller: object) -> str | None:
+        """Return the name of a lock that `caller` holds and that may block this one."""
+        own = [each for each in live_guards(self._scopes()) if each._backend is backend and each._acquirer == caller]
+        return own[0].name if len(own) >= self._capacity() else None
+
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, lock_rules(self._key))
 
@@ -177,8 +186,10 @@ class Acquirable(Guarded[A]):
 
     def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
         backend = self._client._backend
+        held_by_caller = functools.partial(self._held_by, backend, caller)
+        options = acquire_options(backend, self._ttl, timeout)._replace(held_by_caller=held_by_caller)
         try:
-            guard = self._contend(backend, acquire_options(backend, self._ttl, timeout), caller)
+            guard = self._contend(backend, options, caller)
         except LockTimeout as late:
             raise (self._with_holder(late) if name_holder else late) from None
         except CertificateError as error:

@@ -48,8 +48,8 @@ class WriteLock(_Side):
 class RWLock(Checked):
     """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests
-    the write lock deadlocks.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant: a reader that requests
+    the write lock deadlocks, and so does one that requests the read lock again while a writer is waiting.
 
     Args:
         name: The name of the lock.
@@ -64,7 +64,7 @@ class RWLock(Checked):
         >>> import coord
         >>> with coord.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
-        ...     with stock.read(), stock.read():
+        ...     with stock.read():
         ...         stock.write().acquire(blocking=False) is False
         ...     with stock.write() as held:
         ...         answer = held.put("apples", "12")

@@ -87,6 +87,9 @@ class Semaphore(Acquirable[Permit]):
     def _scopes(self) -> Collection[bytes]:
         return (permit_count_of(self._key),)
 
+    def _capacity(self) -> int:
+        return self.value
+
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self.value)
 

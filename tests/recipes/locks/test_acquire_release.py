@@ -15,11 +15,12 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout, NotOwner
 from coord.ops import Get
+from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes.locks.lock import AsyncLock
 from tests.support.any_client import any_client
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import DirectBackend, Place
 from tests.support.waiting import in_thread
 
 KINDS: dict[str, Callable[..., Any]] = {
@@ -30,6 +31,12 @@ KINDS: dict[str, Callable[..., Any]] = {
     "write lock": lambda client, **options: client.rwlock("stock", **options).write(),
     "locks": lambda client, **options: client.locks("stock", "till", **options),
 }
+
+
+class RecipeClient(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
+    def __init__(self, place: Place) -> None:
+        super().__init__(place, 1)
+        place.clients.append(self)
 
 
 def places(place: Place) -> int:
@@ -217,3 +224,38 @@ def test_a_release_that_is_not_awaited_changes_nothing() -> None:
         assert not places(place)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("held", "wanted", "warns"),
+    [
+        ("lock", "lock", True),
+        ("lock", "locks", True),
+        ("lock", "rlock", True),
+        ("read lock", "write lock", True),
+        ("semaphore", "semaphore", True),
+        ("lock", "semaphore", False),
+    ],
+)
+def test_waiting_for_ones_own_lock_logs_a_warning_and_continues(
+    held: str, wanted: str, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    place = Place()
+    client = RecipeClient(place)
+    KINDS[held](client).acquire()
+    if not warns:
+        in_thread(KINDS[wanted](client).acquire)()
+    assert KINDS[wanted](client).acquire(timeout=2) is False
+    assert not caplog.messages
+    before = place.clock.now()
+    assert KINDS[wanted](client).acquire(timeout=4) is False
+    assert place.clock.now() - before == pytest.approx(4)
+    assert ["waiting for 'stock', which it already holds" in each for each in caplog.messages] == [True] * warns
+
+
+def test_a_guard_that_was_passed_on_may_end_the_wait_for_ones_own_lock(caplog: pytest.LogCaptureFixture) -> None:
+    client = Place().client()
+    lock = Lock(client, "stock")
+    client.while_waiting.append(lock.acquire().release)
+    assert lock.acquire()
+    assert not caplog.messages
