@@ -140,8 +140,8 @@ def rwlock(
 ) -> AsyncRWLock:
     """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant, so a reader that requests
-    the write lock deadlocks.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant: a reader that requests
+    the write lock deadlocks, and so does one that requests the read lock again while a writer is waiting.
 
     Args:
         name: The name of the lock.
@@ -156,7 +156,7 @@ def rwlock(
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
-        ...     async with stock.read(), stock.read():
+        ...     async with stock.read():
         ...         await stock.write().acquire(blocking=False) is False
         ...     async with stock.write() as held:
         ...         answer = await held.put("apples", "12")
@@ -618,8 +618,10 @@ def serving(
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
-    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
+    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
+    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
+    servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 

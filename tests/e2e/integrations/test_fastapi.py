@@ -32,7 +32,7 @@ coord = Coord("orders", url={url!r}, drain={drain}, metadata={{"pid": str(os.get
 app = FastAPI(lifespan=coord.lifespan)
 app.add_route("/ready", coord.ready)
 
-@app.get("/reports/{{day}}", dependencies=[Depends(coord.lock("reports/{{day}}"))])
+@app.get("/reports/{{day}}", dependencies=[Depends(coord.lock("reports/{{day}}", timeout=1))])
 async def report(settings: Annotated[Settings, Depends(coord.config("/orders/", Settings))]) -> str:
     return f"{{settings.level}} in {{os.getpid()}}"
 
