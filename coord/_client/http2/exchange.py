@@ -9,7 +9,7 @@ Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 from __future__ import annotations
 
 import struct
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
@@ -197,7 +197,9 @@ class Exchange(Generic[C]):
         self.exhausted = False
         self._next_id = 1
         self._max_streams = frames.ID_MASK  # until the server advertises a limit
-        self._queue: dict[C, tuple[bytes, bytes | None]] = {}  # calls waiting for a free stream
+        # Both queues are ordered dicts, because finding the first key of a dict takes longer with each removal.
+        self._queue: OrderedDict[C, tuple[bytes, bytes | None]] = OrderedDict()  # calls waiting for a free stream
+        self._blocked: OrderedDict[C, None] = OrderedDict()  # calls waiting for the connection's window
         self._outgoing: list[bytes] = []
         self._unsent: dict[int, C] = {}  # open-ended streams, and calls with a partially sent request
         self._window = self._window_of_stream = frames.DEFAULT_WINDOW
@@ -232,6 +234,8 @@ class Exchange(Generic[C]):
         """Send another message on an open-ended stream."""
         if stream.answer is None:
             stream.unsent = memoryview(b"".join((stream.unsent, PREFIX.pack(0, len(message)), message)))
+            if stream.stream_id:
+                self._send_unsent(stream)
         return self._flush()
 
     def consumed(self, stream: C) -> bytes:
@@ -287,6 +291,11 @@ class Exchange(Generic[C]):
         return [*self.calls.values(), *self._queue]
 
     @property
+    def idle(self) -> bool:
+        """Return whether no call is awaiting a response."""
+        return not (self.calls or self._queue)
+
+    @property
     def closed(self) -> str:
         """Return the error message for a connection closed by the server."""
         return "the connection was closed" + ("" if self.established else f" immediately; {self._likely_mistake}")
@@ -327,12 +336,15 @@ class Exchange(Generic[C]):
         if not call.unsent and not call.open_ended:
             call.sent = True
             self._unsent.pop(call.stream_id, None)
+        if call.unsent and call.window > 0:
+            self._blocked[call] = None
+        else:
+            self._blocked.pop(call, None)
 
     def _flush(self) -> bytes:
         """Return all data that can be sent now, including parts of blocked requests."""
-        for call in tuple(self._unsent.values()):
-            if call.unsent and self._window > 0:
-                self._send_unsent(call)
+        while self._blocked and self._window > 0:
+            self._send_unsent(next(iter(self._blocked)))
         while self._queue and len(self.calls) < self._max_streams and not self.exhausted:
             call = next(iter(self._queue))
             self._begin(call, *self._queue.pop(call))
@@ -345,6 +357,7 @@ class Exchange(Generic[C]):
         if self._queue.pop(call, None) is None:
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
+            self._blocked.pop(call, None)
         if reset and call.stream_id:
             self._outgoing.append(frames.reset(call.stream_id, frames.CANCEL))
         call.answer = answer
@@ -425,7 +438,7 @@ class Exchange(Generic[C]):
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW_SIZE:
                 for call in self._unsent.values():
-                    call.window += value - self._window_of_stream
+                    self._grow_window(call.stream_id, value - self._window_of_stream)
                 self._window_of_stream = value
             elif name == frames.MAX_CONCURRENT_STREAMS:
                 self._max_streams = value
@@ -433,8 +446,10 @@ class Exchange(Generic[C]):
     def _grow_window(self, stream_id: int, more: int) -> None:
         if not stream_id:
             self._window += more
-        elif stream_id in self._unsent:
-            self._unsent[stream_id].window += more
+        elif (call := self._unsent.get(stream_id)) is not None:
+            call.window += more
+            if call.unsent:
+                self._blocked[call] = None
 
 
 def _reset_status(code: int) -> Status:

@@ -251,7 +251,7 @@ class SharedConnection:
     def retire(self) -> None:
         """Stop accepting calls, and close when the last one finishes."""
         self._retired = True
-        if not self.exchange.waiting:
+        if self.exchange.idle:
             self.close("the connection is no longer needed")
 
     def close(self, why: Status | str) -> None:

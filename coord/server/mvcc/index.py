@@ -1,14 +1,12 @@
 """The in-memory index from keys to revisions."""
 
 import struct
-from collections.abc import Iterable
-from itertools import islice
+from itertools import repeat
 from typing import Final
 
-from sortedcontainers import SortedList
-
 from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, unpack_main
-from coord.server.runtime.invariant import invariant
+from coord.server.mvcc.sorted_keys import SortedKeys
+from coord.server.runtime.invariant import InvariantBroken
 
 HISTORY_ITEM_LEN: Final = 18  # a revision key (17 bytes), then "t" for a deletion or a zero byte for a put
 _ENTRY: Final = struct.Struct(">QcQcQQ")  # main, "_", sub, zero byte, create revision, version
@@ -16,6 +14,7 @@ _pack_entry: Final = _ENTRY.pack
 _unpack_create_version: Final = struct.Struct(">QQ").unpack_from
 _pack_create_version: Final = struct.Struct(">QQ").pack
 _pack_tombstone_key: Final = struct.Struct(">QcQc").pack
+_pack_two_items: Final = struct.Struct(2 * f"{HISTORY_ITEM_LEN}s").pack  # truncates an entry to its history item
 
 
 class KeyIndex:
@@ -34,9 +33,10 @@ class KeyIndex:
 
     def __init__(self) -> None:
         self.live: dict[bytes, bytes] = {}  # key -> entry
-        self.keys: SortedList = SortedList()  # exactly the keys of `live`
-        self.history: dict[bytes, bytearray] = {}  # never empty; ends with a tombstone if the key is deleted
-        self._deleted: SortedList = SortedList()  # exactly the keys of `history` that are not in `live`
+        self.keys = SortedKeys()  # exactly the keys of `live`
+        # A history is never empty, and ends with a tombstone if the key is deleted. It is immutable until it grows.
+        self.history: dict[bytes, bytes | bytearray] = {}
+        self._deleted = SortedKeys()  # exactly the keys of `history` that are not in `live`
 
     # --- writes
 
@@ -47,7 +47,7 @@ class KeyIndex:
             create, version = main, 1
             self.keys.add(key)
             if key in self.history:
-                self._deleted.remove(key)
+                self._deleted.remove_sorted([key])
         else:
             create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
             version += 1
@@ -55,17 +55,26 @@ class KeyIndex:
         entry = self.live[key] = _pack_entry(main, b"_", sub, b"\0", create, version)
         return create, version, entry[:REVISION_KEY_LEN]
 
-    def delete(self, key: bytes, main: int, sub: int) -> bytes:
-        """Record a deletion of the live `key` at (main, sub). Return the tombstone's revision key."""
-        old = self.live.pop(key, None)
-        if old is None:
-            invariant(False, "deleted a key that is not live", key=key)
-        assert old is not None
-        tombstone = _pack_tombstone_key(main, b"_", sub, TOMBSTONE)
-        self._append_history(key, old[:HISTORY_ITEM_LEN] + tombstone)
-        self.keys.remove(key)
-        self._deleted.add(key)
-        return tombstone
+    def delete(self, keys: list[bytes], main: int, sub: int) -> list[bytes]:
+        """Record the deletion of live keys, given in ascending order, from (main, sub) on.
+
+        Returns the revision keys of their tombstones.
+        """
+        subs = range(sub, sub + len(keys))
+        tombstones = list(map(_pack_tombstone_key, repeat(main), repeat(b"_"), subs, repeat(TOMBSTONE)))
+        try:
+            entries = list(map(self.live.pop, keys))
+        except KeyError as error:
+            raise InvariantBroken(f"deleted a key that is not live (key={error})") from None
+        appended = zip(keys, map(_pack_two_items, entries, tombstones), strict=True)
+        if self.history.keys().isdisjoint(keys):
+            self.history.update(appended)
+        else:
+            for key, items in appended:
+                self._append_history(key, items)
+        self.keys.remove_sorted(keys)
+        self._deleted.add_sorted(keys)
+        return tombstones
 
     # --- reads
 
@@ -90,27 +99,22 @@ class KeyIndex:
 
     def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Return up to `limit` live keys with start <= key < end."""
-        window: Iterable[bytes] = self.keys.irange(start, end, (True, False))
-        return list(window) if limit is None else list(islice(window, limit))
+        return self.keys.select(start, end, limit)
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Count the live keys that `select` would return, in O(log n)."""
-        stop = len(self.keys) if end is None else self.keys.bisect_left(end)
-        return max(0, int(stop - self.keys.bisect_left(start)))
+        """Count the live keys that `select` would return."""
+        return self.keys.count(start, end)
 
     def select_with_deleted(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Like `select`, but include deleted keys that still have a history, for historical reads."""
         live = self.select(start, end, limit)
-        deleted = self._deleted.irange(start, end, (True, False)) if self._deleted else ()
-        live.extend(deleted if limit is None else islice(deleted, limit))
+        live += self._deleted.select(start, end, limit)
         live.sort()  # merges two sorted runs in linear time
         return live if limit is None else live[:limit]
 
     def count_with_deleted(self, start: bytes, end: bytes | None) -> int:
         """Count the keys that `select_with_deleted` would return."""
-        deleted = self._deleted
-        stop = len(deleted) if end is None else deleted.bisect_left(end)
-        return self.count(start, end) + max(0, int(stop - deleted.bisect_left(start)))
+        return self.count(start, end) + self._deleted.count(start, end)
 
     def revisions(self, key: bytes, since: int, limit: int) -> list[bytes]:
         """Return the revision keys of `key` with main >= since, in ascending order.
@@ -161,8 +165,10 @@ class KeyIndex:
         if keep_from == len(history):
             del self.history[key]
             if entry is None:
-                self._deleted.remove(key)
-        elif keep_from:
+                self._deleted.remove_sorted([key])
+        elif isinstance(history, bytes):
+            self.history[key] = history[keep_from:]
+        else:
             del history[:keep_from]
         return dropped
 
@@ -185,14 +191,16 @@ class KeyIndex:
     def _append_history(self, key: bytes, revision: bytes) -> None:
         history = self.history.get(key)
         if history is None:
-            self.history[key] = bytearray(revision)
+            self.history[key] = revision
+        elif isinstance(history, bytes):
+            self.history[key] = bytearray(history + revision)
         else:
             history += revision
 
     def finish_load(self) -> None:
         """Build the sorted key lists once all records are loaded."""
-        self.keys = SortedList(self.live)
-        self._deleted = SortedList(key for key in self.history if key not in self.live)
+        self.keys = SortedKeys(self.live)
+        self._deleted = SortedKeys(key for key in self.history if key not in self.live)
 
 
 def _backend_key(revision: bytes | bytearray) -> bytes:

@@ -1,6 +1,8 @@
 """Encoding of revisions, records and events."""
 
 import struct
+from functools import lru_cache
+from operator import concat
 from typing import Final, NamedTuple
 
 from coord._wire.mvcc_pb2 import KeyValue
@@ -78,9 +80,14 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
     return b"%b0%b" % (record, varint(lease)) if lease else record
 
 
-def encode_tombstone(key: bytes) -> bytes:
-    """Return the stored record for a deletion: a `KeyValue` with only the key set."""
-    return b"\n%b%b" % (varint(len(key)), key)
+def encode_tombstones(keys: list[bytes]) -> list[bytes]:
+    """Return the stored records for deletions. Each is a `KeyValue` with only the key set."""
+    return list(map(concat, map(_key_prefix, map(len, keys)), keys))
+
+
+@lru_cache(maxsize=1024)
+def _key_prefix(length: int) -> bytes:
+    return b"\n" + varint(length)
 
 
 class Record(NamedTuple):

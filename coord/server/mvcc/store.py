@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import count, islice
+from itertools import count, islice, repeat
 from typing import Final, TypeAlias
 
 from coord._wire.mvcc_pb2 import KeyValue
@@ -24,7 +24,7 @@ from coord.server.mvcc.records import (
     REVISION_KEY_LEN,
     TOMBSTONE,
     encode_record,
-    encode_tombstone,
+    encode_tombstones,
     is_tombstone,
     main_revision,
     record_key,
@@ -107,13 +107,15 @@ class Store:
         self._backend.put(_RECORDS, rev_key, record)
         changes.append((key, record, False))
 
-    def delete(self, key: bytes) -> None:
-        """Delete a live key as part of the current transaction."""
-        changes = self._changes
-        tombstone = self.index.delete(key, self.revision + 1, len(changes))
-        record = encode_tombstone(key)
-        self._backend.put(_RECORDS, tombstone, record)
-        changes.append((key, record, True))
+    def delete(self, keys: list[bytes]) -> None:
+        """Delete live keys, given in ascending order, as part of the current transaction.
+
+        Every write waits for a large delete, so this avoids calling a Python function for each key.
+        """
+        tombstones = self.index.delete(keys, self.revision + 1, len(self._changes))
+        records = encode_tombstones(keys)
+        self._backend.put_many(_RECORDS, tombstones, records)
+        self._changes += zip(keys, records, repeat(True))
 
     @property
     def changed(self) -> bool:

@@ -125,6 +125,13 @@ class Lessor:
         if old is not None:
             self._leases[old].keys.discard(key)
 
+    def detach_many(self, keys: list[bytes]) -> int:
+        """Detach keys from their leases. Return how many had one."""
+        attached = self._of_key.keys() & keys
+        for key in attached:
+            self.detach(key)
+        return len(attached)
+
     def checkpoint(self, lease_id: int, remaining_ttl: int) -> None:
         """Store the remaining TTL reported by the leader (0 for the full TTL), for use after a leader change."""
         lease = self._leases.get(lease_id)

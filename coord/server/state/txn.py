@@ -77,7 +77,7 @@ _COMPARED: Final = {
 """For each comparison target, its position in a `Record` and the field that holds the operand."""
 
 _OPERATION_UNITS: Final = 4
-_DELETED_PER_STEP: Final = 64
+_DELETED_PER_STEP: Final = 250
 
 
 class Transaction:
@@ -318,13 +318,10 @@ class Writer:
         return value if request.ignore_value else request.value, lease if request.ignore_lease else request.lease
 
     def delete(self, keys: list[bytes]) -> int:
-        """Delete existing keys in the given order. Return the number of work units."""
+        """Delete existing keys, given in ascending order. Return the number of work units."""
         self.deletes += len(keys)
-        delete, detach = self._store.delete, self._lessor.detach
-        for key in keys:
-            delete(key)
-            detach(key)
-        return 3 * len(keys) + sum(map(len, keys)) // UNIT_BYTES
+        self._store.delete(keys)
+        return len(keys) + self._lessor.detach_many(keys) + sum(map(len, keys)) // UNIT_BYTES
 
     def revoke(self, lease_id: int) -> Steps[pb.LeaseRevokeResponse]:
         """Delete a lease and its keys, in ascending key order. Return the response without its header.

@@ -58,6 +58,10 @@ class Backend(Protocol):
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None: ...
 
+    def put_many(self, bucket: Bucket, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Like `put`, for each key and the value at the same position."""
+        ...
+
     def delete(self, bucket: Bucket, key: bytes) -> None: ...
 
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:

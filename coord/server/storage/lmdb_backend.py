@@ -124,6 +124,12 @@ class LmdbBackend:
         overlay.put(key, value)
         self.pending_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
 
+    def put_many(self, bucket: Bucket, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Like `put`, for each key and the value at the same position."""
+        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay.put_many(keys, values)
+        self.pending_bytes += sum(map(len, keys)) + sum(map(len, values)) + len(keys) * _LMDB_RECORD_OVERHEAD
+
     def delete(self, bucket: Bucket, key: bytes) -> None:
         """Delete `key`, whether or not it exists."""
         overlay = self._unsealed[bucket] = self._overlays[bucket]

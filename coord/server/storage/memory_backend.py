@@ -60,6 +60,11 @@ class MemoryBackend:
         self.size += len(value)
         records[key] = value
 
+    def put_many(self, bucket: Bucket, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Like `put`, for each key and the value at the same position."""
+        for key, value in zip(keys, values, strict=True):
+            self.put(bucket, key, value)
+
     def delete(self, bucket: Bucket, key: bytes) -> None:
         """Delete `key` if it exists."""
         old = self._maps[bucket].pop(key, None)

@@ -83,6 +83,14 @@ class BucketOverlay:
         if fresh.deleted:
             fresh.deleted.discard(key)
 
+    def put_many(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at the same position."""
+        fresh = self.fresh
+        fresh.values.update(zip(keys, values, strict=True))
+        fresh.keys += keys
+        if fresh.deleted:
+            fresh.deleted.difference_update(keys)
+
     def delete(self, key: bytes) -> None:
         """Delete `key`, whether or not it exists."""
         self.fresh.values.pop(key, None)

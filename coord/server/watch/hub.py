@@ -32,6 +32,9 @@ from coord.server.watch.events import RevisionEvents
 from coord.server.watch.index import WatcherIndex
 from coord.server.watch.stream import Options, Watcher, WatchQuota, WatchStream
 
+_MATCHED_KEYS: Final = 256
+"""The keys of a large delete are skipped in groups of this size if nobody watches them."""
+
 _EVENTS_PER_UNIT: Final = 32
 _FLUSHED_BYTES: Final = 1 << 16
 _OPTIONS: Final = attrgetter("options")
@@ -87,11 +90,16 @@ class WatchHub:
         if not changes:
             return
         matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # keyed by group identity
-        for at, change in enumerate(changes):
-            groups = self._synced.matching(change[0])
-            for group in groups:
-                matches.setdefault(id(group), (group, []))[1].append(at)
-            yield 1 + len(groups) // 4
+        for first in range(0, len(changes), _MATCHED_KEYS):
+            keys = [change[0] for change in changes[first : first + _MATCHED_KEYS]]
+            if len(keys) == _MATCHED_KEYS and not self._synced.may_match(keys):
+                yield _MATCHED_KEYS // 16
+                continue
+            for at, key in enumerate(keys, first):
+                groups = self._synced.matching(key)
+                for group in groups:
+                    matches.setdefault(id(group), (group, []))[1].append(at)
+                yield 1 + len(groups) // 4
         events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
         for group, positions in matches.values():
             by_options: dict[Options, list[bytes]] = {}

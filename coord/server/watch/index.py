@@ -73,6 +73,19 @@ class WatcherIndex(Generic[W]):
                 self._root = _remove(self._root, node)
         self.count -= 1
 
+    def may_match(self, keys: list[bytes]) -> bool:
+        """Return False if no watcher covers any of these keys. Much faster than `matching` for adjacent keys."""
+        if not self._single_keys.keys().isdisjoint(keys):
+            return True
+        node, low, high = self._root, min(keys), max(keys)
+        while node is not None:
+            if node.start <= high and (node.end is None or low < node.end):
+                return True
+            # If a range on the left ends after `low` and does not overlap, it starts after `high`, like all later ones.
+            left = node.left
+            node = left if left is not None and (left.max_end is None or low < left.max_end) else node.right
+        return False
+
     def matching(self, key: bytes) -> list[dict[W, None]]:
         """Return the watchers on `key`, grouped by range."""
         found = [self._single_keys[key]] if key in self._single_keys else []

@@ -243,6 +243,19 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
     assert last.answer == status.NOT_TAKEN
 
 
+def test_open_streams_are_not_visited_when_other_calls_send() -> None:
+    class Untouchable(StreamCall):
+        def __getattribute__(self, name: str) -> object:
+            assert not watching, name
+            return super().__getattribute__(name)
+
+    server, watching = Server(), False
+    server.receive(server.client.start(Untouchable(open_ended=True), BLOCK, b"first"))
+    watching = True
+    server.answer(server.ask())
+    assert server.request.answer == b"answer"
+
+
 def test_room_that_comes_in_small_pieces() -> None:
     """Regression: each chunk was split immediately, producing ever smaller frames."""
     server = Server()

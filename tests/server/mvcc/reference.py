@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coord.server.mvcc.records import encode_record, encode_tombstone
+from coord.server.mvcc.records import encode_record, encode_tombstones
 from coord.server.mvcc.store import Store
 from coord.server.storage.memory_backend import MemoryBackend
 
@@ -51,7 +51,7 @@ class Reference:
     def delete(self, key: bytes) -> None:
         del self._now[key]
         main = self.revision + 1
-        self._changes.append(LoggedChange(main, key, encode_tombstone(key), True, self.record(key, self.revision)))
+        self._changes.append(LoggedChange(main, key, encode_tombstones([key])[0], True, self.record(key, self.revision)))
 
     def commit(self) -> None:
         if self._changes:

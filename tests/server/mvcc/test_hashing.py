@@ -26,7 +26,7 @@ def test_it_covers_revision_keys_and_records_up_to_the_revision():
     for key in (b"a", b"b"):
         store.put(key, b"1", 0)
     store.commit()
-    store.delete(b"a")
+    store.delete([b"a"])
     store.commit()
     up_to_two = digest(store, 2)
     expected = crc32c(0, b"key")
@@ -41,7 +41,7 @@ def test_a_tombstone_at_the_compact_revision_is_not_hashed():
         store.put(b"keep", b"", 0)
         store.put(b"gone", b"", 0)
         store.commit()
-        store.delete(b"gone")
+        store.delete([b"gone"])
         store.commit()
         store.schedule_compaction(3)
         for _ in compact_steps(store):
@@ -58,7 +58,7 @@ def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
         store.put(b"k", value, 0)
         store.commit()
     store.schedule_compaction(3)
-    store.delete(b"k")
+    store.delete([b"k"])
     store.commit()
     unscrubbed = digest(store, 4)
     for _ in compact_steps(store):

@@ -11,7 +11,7 @@ from tests.server.invariants import check_key_index
 def test_a_limit_never_splits_a_revision():
     index = KeyIndex()
     index.put(b"k", 2, 0)
-    index.delete(b"k", 3, 0)
+    index.delete([b"k"], 3, 0)
     index.put(b"k", 3, 1)
     index.put(b"k", 4, 0)
     assert index.revisions(b"k", 2, 2) == [revision_key(2, 0), revision_key(3, 0) + TOMBSTONE, revision_key(3, 1)]
@@ -27,4 +27,4 @@ def test_check_detects_broken_invariants():
 
 def test_deleting_an_unknown_key_breaks_an_invariant():
     with pytest.raises(InvariantBroken):
-        KeyIndex().delete(b"k", 2, 0)
+        KeyIndex().delete([b"k"], 2, 0)

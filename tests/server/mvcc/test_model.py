@@ -44,7 +44,7 @@ class Pair:
             live = self.reference.live()
             if live and self.random.random() < 0.35:
                 key = self.random.choice(live)
-                self.store.delete(key)
+                self.store.delete([key])
                 self.reference.delete(key)
             else:
                 key = self.random.choice(KEYS)

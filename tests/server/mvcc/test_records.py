@@ -13,7 +13,7 @@ from coord.server.mvcc.records import (
     decode_record,
     encode_event,
     encode_record,
-    encode_tombstone,
+    encode_tombstones,
     is_creation,
     is_tombstone,
     main_revision,
@@ -59,7 +59,7 @@ def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
     key, _, mod, _, value, lease = kv
     mod = mod or 1
     if deleted:
-        record = encode_tombstone(key)
+        record = encode_tombstones([key])[0]
         expected = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=mod))
     else:
         record = encode_record(key, 1, mod, 1, value, lease)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.mvcc.records import encode_record, encode_tombstone, revision_key
+from coord.server.mvcc.records import encode_record, encode_tombstones, revision_key
 from coord.server.mvcc.store import Store
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.steps import finish
@@ -17,7 +17,7 @@ def put(store: Store, key: bytes, value: bytes = b"v", lease: int = 0) -> int:
 
 
 def delete(store: Store, key: bytes) -> int:
-    store.delete(key)
+    store.delete([key])
     return store.commit()
 
 
@@ -36,7 +36,7 @@ def test_the_keys_on_disk_are_etcds(store, backend):
     delete(store, b"k")
     assert [(key.hex(), value) for key, value in backend.scan(Bucket.KEY)] == [
         ("0000000000000002" + "5f" + "0000000000000000", encode_record(b"k", 2, 2, 1, b"v", 0)),
-        ("0000000000000003" + "5f" + "0000000000000000" + "74", encode_tombstone(b"k")),
+        ("0000000000000003" + "5f" + "0000000000000000" + "74", encode_tombstones([b"k"])[0]),
     ]
 
 

@@ -38,7 +38,7 @@ def test_a_creation_has_no_previous_value_even_after_a_delete_in_its_revision(wa
     watched.put(b"k")
     stream = watched.open()
     stream.create(create(b"k", prev_kv=True))
-    watched.store.delete(b"k")
+    watched.store.delete([b"k"])
     watched.store.put(b"k", b"new", 0)
     watched.commit()
     assert summaries(stream)[1:] == ["0@3 DELETE k@3 was @2 PUT k@3"]

@@ -35,6 +35,9 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
         assert sorted(one for group in index.matching(key) for one in group) == [
             one for one in sorted(there) if wants(key, *there[one])
         ]
+        keys = rng.sample(KEYS, rng.choice((1, 3)))
+        assert index.may_match(keys) or not any(map(index.matching, keys))
+        assert index.may_match([key]) == bool(index.matching(key))
     assert index.count == len(there)
 
 

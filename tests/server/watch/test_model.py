@@ -106,7 +106,7 @@ class World:
             live = self.reference.live()
             if live and self.random.random() < 0.3:
                 key = self.random.choice(live)
-                store.delete(key)
+                store.delete([key])
                 self.reference.delete(key)
             else:
                 key, value = free.pop(self.random.randrange(len(free))), b"v" * self.random.choice([1, 90])

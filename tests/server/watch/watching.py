@@ -42,7 +42,7 @@ class Watched:
 
     def delete(self, *keys: bytes) -> int:
         for key in keys:
-            self.store.delete(key)
+            self.store.delete([key])
         return self.commit()
 
     def commit(self) -> int:

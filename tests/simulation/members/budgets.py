@@ -100,7 +100,7 @@ def installed(world: World) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for owner, name, value in _replacements():
             stack.enter_context(mock.patch.object(owner, name, value))
-        for name in ("get", "get_many", "put", "delete"):
+        for name in ("get", "get_many", "put", "put_many", "delete"):
             stack.enter_context(mock.patch.object(LmdbBackend, name, counted(getattr(LmdbBackend, name))))
         stack.enter_context(mock.patch.object(LmdbBackend, "scan", scan))
         # HTTP/2 slices its input by time. It also serves the proxies, which have no `Environment`.

@@ -1,0 +1,103 @@
+"""A sorted set of keys that adds and removes a run of adjacent keys in one operation."""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Final
+
+PAGE_KEYS: Final = 1000
+"""A page is split when it has twice as many keys, and merged with its neighbor when it has fewer than a quarter."""
+
+
+class SortedKeys:
+    """Distinct keys in ascending order, stored in pages.
+
+    `sortedcontainers` has the same layout, but it moves keys one at a time, which dominates the cost of a large delete.
+    """
+
+    __slots__ = ("_pages", "_bounds")
+
+    def __init__(self, keys: Iterable[bytes] = ()) -> None:
+        ordered = sorted(keys)
+        self._pages = [ordered[at : at + PAGE_KEYS] for at in range(0, len(ordered), PAGE_KEYS)] or [[]]
+        # The largest key that each page may hold. The last page has no bound.
+        self._bounds = [page[-1] for page in self._pages[:-1]]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(self._pages)
+
+    def add(self, key: bytes) -> None:
+        """Add a key that is not in the set."""
+        number = bisect_left(self._bounds, key)
+        page = self._pages[number]
+        insort(page, key)
+        if len(page) >= 2 * PAGE_KEYS:
+            self._split(number)
+
+    def add_sorted(self, keys: list[bytes]) -> None:
+        """Add keys that are in ascending order and not in the set."""
+        done = 0
+        while done < len(keys):
+            number, at = self._locate(keys[done])
+            page = self._pages[number]
+            if at < len(page):
+                end = bisect_left(keys, page[at], done)
+            elif number < len(self._bounds):
+                end = bisect_left(keys, self._bounds[number] + b"\0", done)
+            else:
+                end = len(keys)
+            page[at:at] = keys[done:end]
+            self._split(number)
+            done = end
+
+    def remove_sorted(self, keys: list[bytes]) -> None:
+        """Remove keys that are in ascending order and in the set."""
+        done = 0
+        while done < len(keys):
+            number, at = self._locate(keys[done])
+            page = self._pages[number]
+            run = min(len(keys) - done, len(page) - at)
+            if page[at + run - 1] != keys[done + run - 1]:  # other keys lie between them
+                run = 1
+            del page[at : at + run]
+            if len(page) * 4 < PAGE_KEYS and self._bounds:
+                self._merge(min(number, len(self._bounds) - 1))
+            done += run
+
+    def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
+        """Return up to `limit` keys with start <= key < end."""
+        first, at = self._locate(start)
+        found: list[bytes] = []
+        for number in range(first, len(self._pages)):
+            page = self._pages[number]
+            stop = len(page) if end is None else bisect_left(page, end, at)
+            if limit is not None:
+                stop = min(stop, at + limit - len(found))
+            found += page[at:stop]
+            if stop < len(page):
+                break
+            at = 0
+        return found
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Count the keys with start <= key < end. The cost is proportional to the number of their pages."""
+        first, at = self._locate(start)
+        last, stop = (len(self._pages), 0) if end is None else self._locate(max(start, end))
+        return sum(map(len, self._pages[first:last])) + stop - at
+
+    def _locate(self, key: bytes) -> tuple[int, int]:
+        """Return the page and the position at which `key` is or would be."""
+        number = bisect_left(self._bounds, key)
+        return number, bisect_left(self._pages[number], key)
+
+    def _split(self, number: int) -> None:
+        page = self._pages[number]
+        while len(page) >= 2 * PAGE_KEYS:
+            self._pages.insert(number + 1, page[-PAGE_KEYS:])
+            del page[-PAGE_KEYS:]
+            self._bounds.insert(number, page[-1])
+
+    def _merge(self, number: int) -> None:
+        self._pages[number] += self._pages.pop(number + 1)
+        del self._bounds[number]
+        self._split(number)

@@ -1,0 +1,35 @@
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from coord.server.mvcc import sorted_keys
+from coord.server.mvcc.sorted_keys import SortedKeys
+
+KEYS = sorted(b"%02d%b" % (number, suffix) for number in range(60) for suffix in (b"", b"\0"))
+
+
+@pytest.mark.parametrize("page_keys", [1, 3, 8])
+def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_keys, "PAGE_KEYS", page_keys)
+    rng = random.Random(page_keys)
+    model = set(rng.sample(KEYS, 40))
+    keys = SortedKeys(model)
+    for _ in range(1000):
+        density = rng.choice((0.2, 1))
+        chosen = {key for key in KEYS[rng.randrange(-20, 120) :][: rng.randrange(120)] if rng.random() < density}
+        if rng.random() < 0.5:
+            keys.remove_sorted(sorted(chosen & model))
+            model -= chosen
+        else:
+            new = sorted(chosen - model)
+            if new:
+                keys.add(new.pop(rng.randrange(len(new))))
+            keys.add_sorted(new)
+            model |= chosen
+        assert list(keys) == sorted(model)
+        start, end, limit = rng.choice(KEYS), rng.choice([None, *KEYS]), rng.choice([None, *range(30)])
+        expected = sorted(key for key in model if start <= key and (end is None or key < end))
+        assert keys.select(start, end, limit) == expected[:limit]
+        assert keys.count(start, end) == len(expected)
