@@ -224,7 +224,7 @@ def test_messages_of_the_leader_for_ten_operations(
         await until(lambda: follower.member.replica.applied == other.member.replica.applied == replica.applied)
         await asyncio.sleep(0.05)
         network.outbox._active_until.clear()
-        monkeypatch.setattr(outbox, "DELAY_SECONDS", 1000)
+        monkeypatch.setattr(outbox, "DELAY_SECONDS", dict.fromkeys(outbox.DELAY_SECONDS, 1000))
         with patch.object(network._peers, "send", wraps=network._peers.send) as send:
             for _ in range(10):
                 await (put(leader) if operation == "put" else replica.read_barrier() or put(leader))

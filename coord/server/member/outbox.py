@@ -12,7 +12,9 @@ from typing import Final
 
 from coord.server.raft.messages import Kind, Message
 
-DELAY_SECONDS: Final = 0.002
+DELAY_SECONDS: Final = {Kind.APP: 0.002, Kind.HEARTBEAT: 0.02}
+"""Under load a round of heartbeats begins every 2 ms, so only a longer delay saves most of them. If the fastest
+follower stalls, one round waits for that long, and the next goes to another follower first."""
 
 ACTIVE_SECONDS: Final = 1.0
 """How long after forwarding a request a follower gets each commit index immediately, since its clients are waiting."""
@@ -31,9 +33,8 @@ class Outbox:
         self._loop = loop
         self._fastest_quorum = fastest_quorum
         self._send = send
-        self._delayed: dict[tuple[Kind, int], Message] = {}
+        self._delayed: dict[Kind, dict[int, Message]] = {}  # by recipient; each kind in here has a timer
         self._active_until: dict[int, float] = {}
-        self._scheduled = False
 
     def request_forwarded(self, member: int) -> None:
         """Record that a follower has forwarded a write or a read."""
@@ -46,21 +47,23 @@ class Outbox:
         for message in messages:
             delay = False
             if message.kind is Kind.APP:
-                self._delayed.pop((Kind.APP, message.to), None)
+                self._delayed.get(Kind.APP, {}).pop(message.to, None)
                 delay = not message.entries and self._active_until.get(message.to, 0) <= self._loop.time()
             elif message.kind is Kind.HEARTBEAT and message.context:
                 quorum = quorum or self._fastest_quorum()
                 delay = message.to not in quorum
             if delay:
-                self._delayed[message.kind, message.to] = message
+                self._delay(message)
             else:
                 immediate.append(message)
         if immediate:
             self._send(immediate)
-        if self._delayed and not self._scheduled:
-            self._scheduled = True
-            self._loop.call_later(DELAY_SECONDS, self._flush)
 
-    def _flush(self) -> None:
-        delayed, self._delayed, self._scheduled = self._delayed, {}, False
-        self._send(list(delayed.values()))
+    def _delay(self, message: Message) -> None:
+        if message.kind not in self._delayed:
+            self._delayed[message.kind] = {}
+            self._loop.call_later(DELAY_SECONDS[message.kind], self._flush, message.kind)
+        self._delayed[message.kind][message.to] = message
+
+    def _flush(self, kind: Kind) -> None:
+        self._send(list(self._delayed.pop(kind).values()))

@@ -92,9 +92,9 @@ class _Batch(Pending[Any]):
 
     __slots__ = ("deadline", "leases", "respond")
 
-    def __init__(self, leases: Sequence[int], respond: Respond, deadline: float) -> None:
-        super().__init__()
-        self.leases, self.respond, self.deadline = leases, respond, deadline
+    leases: Sequence[int]
+    respond: Respond
+    deadline: float
 
     def cancel(self) -> None:
         self.fail(asyncio.CancelledError())
@@ -119,9 +119,12 @@ class Renewals:
         Raises:
             Refused: If no leader renews the leases in time.
         """
-        if self._replica.leads_alone and min(ttls := self._leader.renew_confirmed(leases)) > 0:
+        alone = self._request is None and self._replica.leads_alone
+        if alone and min(ttls := self._leader.renew_confirmed(leases)) > 0:
             return respond(leases, ttls)
-        batch = _Batch(leases, respond, self._loop.time() + self._replica.limits.request_timeout)
+        batch = _Batch()
+        batch.leases, batch.respond = leases, respond
+        batch.deadline = self._loop.time() + self._replica.limits.request_timeout
         self._enqueue(batch)
         return batch
 
@@ -157,13 +160,15 @@ class Renewals:
         self._loop.call_soon(self._send)
 
     def _settle(self, batch: _Batch, ttls: list[int]) -> None:
-        lessor, results = self._replica.state.lessor, zip(batch.leases, ttls, strict=True)
-        if min(ttls) > 0 or not any(ttl == RETRY or (not ttl and lease in lessor) for lease, ttl in results):
+        if min(ttls) > 0 or not any(map(self._must_retry, batch.leases, ttls)):
             batch.resolve(batch.respond(batch.leases, ttls))
         elif self._loop.time() < batch.deadline:
             self._loop.call_later(RETRY_SECONDS, self._enqueue, batch)
         else:
             batch.fail(Refused(TIMED_OUT))
+
+    def _must_retry(self, lease: int, ttl: int) -> bool:
+        return ttl == RETRY or (not ttl and lease in self._replica.state.lessor)
 
     def _abandon_request(self) -> None:
         """Cancel the request, or a paused or partitioned leader would block renewals until a connection timeout."""

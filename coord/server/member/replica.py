@@ -280,7 +280,8 @@ class Replica:
         elif self._stopping or self.failure is not None:
             done.fail(Refused(statuses.STOPPED))
         else:
-            return self._wait_for_read_index(applied=False)
+            done = self._wait_for_read_index(applied=False)
+            self._guarded(self._send_messages)  # the followers respond while the loop reads the next requests
         return done
 
     def unapplied_entries(self, after: int) -> list[Entry]:
@@ -387,7 +388,10 @@ class Replica:
                 consensus.defer_changes(True)
         if states := consensus.take_read_states():
             self._receive_read_states(states)
-        if messages := consensus.take_messages():
+        self._send_messages()
+
+    def _send_messages(self) -> None:
+        if messages := self._consensus.take_messages():
             self.send(messages)
 
     def _start_batch(self, ready: Ready) -> None:

@@ -1,10 +1,9 @@
 """The in-memory index from keys to revisions."""
 
 import struct
-from itertools import repeat
 from typing import Final
 
-from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, unpack_main
+from coord.server.mvcc.records import REVISION_KEY_LEN, tombstone_keys, unpack_main
 from coord.server.mvcc.sorted_keys import SortedKeys
 from coord.server.runtime.invariant import InvariantBroken
 
@@ -13,7 +12,6 @@ _ENTRY: Final = struct.Struct(">QcQcQQ")  # main, "_", sub, zero byte, create re
 _pack_entry: Final = _ENTRY.pack
 _unpack_create_version: Final = struct.Struct(">QQ").unpack_from
 _pack_create_version: Final = struct.Struct(">QQ").pack
-_pack_tombstone_key: Final = struct.Struct(">QcQc").pack
 _pack_two_items: Final = struct.Struct(2 * f"{HISTORY_ITEM_LEN}s").pack  # truncates an entry to its history item
 
 
@@ -60,8 +58,7 @@ class KeyIndex:
 
         Returns the revision keys of their tombstones.
         """
-        subs = range(sub, sub + len(keys))
-        tombstones = list(map(_pack_tombstone_key, repeat(main), repeat(b"_"), subs, repeat(TOMBSTONE)))
+        tombstones = tombstone_keys(main, sub, len(keys))
         try:
             entries = list(map(self.live.pop, keys))
         except KeyError as error:

@@ -10,6 +10,7 @@ from coord._wire.mvcc_pb2 import KeyValue
 TOMBSTONE: Final = b"t"
 REVISION_KEY_LEN: Final = 17
 _TOMBSTONE_BYTE: Final = TOMBSTONE[0]
+_TOMBSTONE_ENDINGS: Final = [bytes((low,)) + TOMBSTONE for low in range(256)]
 _REVISION: Final = struct.Struct(">QcQ")
 _pack_revision: Final = _REVISION.pack
 unpack_main: Final = struct.Struct(">Q").unpack_from
@@ -49,6 +50,15 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 def revision_key(main: int, sub: int) -> bytes:
     """Return the backend key of the record written by a put."""
     return _pack_revision(main, b"_", sub)
+
+
+def tombstone_keys(main: int, sub: int, count: int) -> list[bytes]:
+    """Return the backend keys of `count` consecutive tombstones. Up to 256 differ only in their last two bytes."""
+    keys: list[bytes] = []
+    while len(keys) < count:
+        prefix, low = revision_key(main, sub + len(keys))[:-1], (sub + len(keys)) % 256
+        keys += [prefix + ending for ending in _TOMBSTONE_ENDINGS[low : low + count - len(keys)]]
+    return keys
 
 
 def main_revision(revision: bytes) -> int:

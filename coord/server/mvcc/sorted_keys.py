@@ -15,7 +15,7 @@ class SortedKeys:
     `sortedcontainers` has the same layout, but it moves keys one at a time, which dominates the cost of a large delete.
     """
 
-    __slots__ = ("_pages", "_bounds")
+    __slots__ = ("_bounds", "_pages")
 
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
         ordered = sorted(keys)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import count, islice, repeat
+from itertools import count, islice
 from typing import Final, TypeAlias
 
 from coord._wire.mvcc_pb2 import KeyValue
@@ -54,7 +54,25 @@ Change: TypeAlias = tuple[bytes, bytes, bool]
 """A change within a revision: the key, the stored record and whether it is a deletion. Its list index is its sub
 revision."""
 
-Listener = Callable[[int, list[Change]], None]
+
+class Changes:
+    """The changes of a revision, in order. They are stored by column, so that a large delete creates no tuples."""
+
+    __slots__ = ("deleted", "keys", "records")
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.records: list[bytes] = []
+        self.deleted: list[bool] = []
+
+    def __getitem__(self, sub: int) -> Change:
+        return self.keys[sub], self.records[sub], self.deleted[sub]
+
+    def __iter__(self) -> Iterator[Change]:
+        return zip(self.keys, self.records, self.deleted, strict=True)
+
+
+Listener = Callable[[int, Changes], None]
 
 
 class _Pin:
@@ -85,7 +103,7 @@ class Store:
         self.compact_revision = NEVER_COMPACTED  # <= revision
         self.finished_compaction = NEVER_COMPACTED  # <= compact_revision
         self._backend = backend
-        self._changes: list[Change] = []  # changes in the current transaction
+        self._changes = Changes()  # changes in the current transaction
         self._listeners: list[Listener] = []
         # Revision keys dropped from the index but still in the backend, oldest first for each key. The store owns them
         # rather than the compaction task, so they are still deleted if that task is cancelled and restarted.
@@ -101,38 +119,43 @@ class Store:
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Set `key` as part of the current transaction."""
         changes = self._changes
-        main, sub = self.revision + 1, len(changes)
+        main, sub = self.revision + 1, len(changes.keys)
         create, version, rev_key = self.index.put(key, main, sub)
         record = encode_record(key, create, main, version, value, lease)
         self._backend.put(_RECORDS, rev_key, record)
-        changes.append((key, record, False))
+        changes.keys.append(key)
+        changes.records.append(record)
+        changes.deleted.append(False)
 
     def delete(self, keys: list[bytes]) -> None:
         """Delete live keys, given in ascending order, as part of the current transaction.
 
         Every write waits for a large delete, so this avoids calling a Python function for each key.
         """
-        tombstones = self.index.delete(keys, self.revision + 1, len(self._changes))
+        changes = self._changes
+        tombstones = self.index.delete(keys, self.revision + 1, len(changes.keys))
         records = encode_tombstones(keys)
         self._backend.put_many(_RECORDS, tombstones, records)
-        self._changes += zip(keys, records, repeat(True))
+        changes.keys += keys
+        changes.records += records
+        changes.deleted += [True] * len(keys)
 
     @property
     def changed(self) -> bool:
         """True if the current transaction has any changes."""
-        return bool(self._changes)
+        return bool(self._changes.keys)
 
     @property
     def read_revision(self) -> int:
         """The revision seen by reads inside the current transaction."""
-        return self.revision + 1 if self._changes else self.revision
+        return self.revision + 1 if self._changes.keys else self.revision
 
     def commit(self) -> int:
         """Commit the transaction and return the current revision, which is incremented if anything changed."""
         changes = self._changes
-        if changes:
+        if changes.keys:
             self.revision += 1
-            self._changes = []
+            self._changes = Changes()
             for listener in self._listeners:
                 listener(self.revision, changes)
         return self.revision

@@ -1,7 +1,7 @@
 """Encodes each revision's events once for all watchers."""
 
 from coord.server.mvcc.records import encode_event, is_creation
-from coord.server.mvcc.store import Change, Store
+from coord.server.mvcc.store import Change, Changes, Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps
 from coord.server.watch.stream import Options
 
@@ -14,7 +14,7 @@ class RevisionEvents:
     Source: etcd server/etcdserver/api/v3rpc/watch.go (sendLoop).
     """
 
-    def __init__(self, store: Store, revision: int, changes: list[Change]) -> None:
+    def __init__(self, store: Store, revision: int, changes: Changes) -> None:
         self._store = store
         self._revision = revision
         self._changes = changes
@@ -27,7 +27,7 @@ class RevisionEvents:
         cache = self._with_previous if options.prev_kv else self._plain
         for at in positions:
             yield 1
-            if options.excludes(self._changes[at][2]):
+            if options.excludes(self._changes.deleted[at]):
                 continue
             event = cache.get(at)
             if event is None:

@@ -24,7 +24,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from coord.server.mvcc.store import Change, Store
+from coord.server.mvcc.store import Changes, Store
 from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.watch.catch_up import is_batch_full, is_batch_small, read_backlog, send_batch
@@ -59,7 +59,7 @@ class WatchHub:
         self.fragment_bytes = max_response_bytes
         self.streams: dict[WatchStream, None] = {}
         self.lagging: dict[Watcher, None] = {}
-        self.unpublished: list[Change] = []
+        self.unpublished: Changes | None = None
         self._synced: WatcherIndex[Watcher] = WatcherIndex()
         self._store = store
         self._encode_header = encode_header
@@ -76,8 +76,8 @@ class WatchHub:
 
     # --- commits
 
-    def _committed(self, revision: int, changes: list[Change]) -> None:
-        if self._synced.count and (len(changes) > 1 or self._synced.matching(changes[0][0])):
+    def _committed(self, revision: int, changes: Changes) -> None:
+        if self._synced.count and (len(changes.keys) > 1 or self._synced.matching(changes.keys[0])):
             invariant(not self.unpublished, "a revision was committed before the previous one was published")
             self.unpublished = changes
 
@@ -87,11 +87,11 @@ class WatchHub:
         The cost depends only on the number of matching watchers. Watchers on the same range share their events.
         """
         changes, revision = self.unpublished, self._store.revision
-        if not changes:
+        if changes is None:
             return
         matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # keyed by group identity
-        for first in range(0, len(changes), _MATCHED_KEYS):
-            keys = [change[0] for change in changes[first : first + _MATCHED_KEYS]]
+        for first in range(0, len(changes.keys), _MATCHED_KEYS):
+            keys = changes.keys[first : first + _MATCHED_KEYS]
             if len(keys) == _MATCHED_KEYS and not self._synced.may_match(keys):
                 yield _MATCHED_KEYS // 16
                 continue
@@ -107,7 +107,7 @@ class WatchHub:
                 if options not in by_options:
                     by_options[options] = yield from events.select(options, positions)
                 yield from self._deliver(watchers, header, by_options[options])
-        self.unpublished = []
+        self.unpublished = None
 
     def _deliver(self, watchers: Iterable[Watcher], header: bytes, events: list[bytes]) -> Steps[None]:
         """Queue the same events of the current revision for all of these watchers."""

@@ -51,7 +51,9 @@ class Reference:
     def delete(self, key: bytes) -> None:
         del self._now[key]
         main = self.revision + 1
-        self._changes.append(LoggedChange(main, key, encode_tombstones([key])[0], True, self.record(key, self.revision)))
+        self._changes.append(
+            LoggedChange(main, key, encode_tombstones([key])[0], True, self.record(key, self.revision))
+        )
 
     def commit(self) -> None:
         if self._changes:

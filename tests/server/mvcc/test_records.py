@@ -20,6 +20,7 @@ from coord.server.mvcc.records import (
     read_varint,
     record_key,
     revision_key,
+    tombstone_keys,
     varint,
     without_value,
 )
@@ -94,3 +95,7 @@ def test_a_record_made_by_its_creation_says_so():
 
 def test_the_empty_record_of_a_revision_bump_has_no_key():
     assert record_key(b"") == b""
+
+
+def test_consecutive_tombstone_keys():
+    assert tombstone_keys(7, 65_000, 600) == [revision_key(7, sub) + b"t" for sub in range(65_000, 65_600)]

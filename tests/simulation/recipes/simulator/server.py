@@ -18,7 +18,7 @@ from coord._wire.statuses import Refused
 from coord.ops import Get, Put, Txn
 from coord.server.member.commands import VERSION
 from coord.server.mvcc.records import decode_record
-from coord.server.mvcc.store import Change
+from coord.server.mvcc.store import Change, Changes
 from coord.server.runtime.steps import finish
 from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.machine import StateMachine
@@ -47,7 +47,7 @@ class SimServer:
         self.machine = StateMachine(self._backend, cluster_id=1, member_id=1, term=lambda: self._term, now=self._now)
         self.machine.store.listen(self._committed)
 
-    def _committed(self, revision: int, changes: list[Change]) -> None:
+    def _committed(self, revision: int, changes: Changes) -> None:
         events = [_event(revision, change) for change in changes]
         for listener in self.listeners:
             listener(revision, events)
