@@ -1,4 +1,4 @@
-# The hooks use the tools in .venv (`make prepare`), so they run the same versions as `make test`.
+# The hooks use the tools in .venv (`nox -s hooks`), so they run the same versions as `make test`.
 repos:
   - repo: local
     hooks:

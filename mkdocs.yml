@@ -1,4 +1,4 @@
-# The documentation site, built with Zensical: `make docs` or `make docs-serve`.
+# The documentation site, built with Zensical: `nox -s docs` or `make docs`.
 site_name: coord
 site_description: Distributed locks, elections, service discovery, queues and configuration for Python.
 site_dir: build/site

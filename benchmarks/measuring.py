@@ -63,7 +63,7 @@ class Run:
             yield
         except (ServerMissing, GoMissing, ModuleNotFoundError) as error:
             self.failures.append(what)
-            print(f"  SKIPPED {what}: {error}. `tools/prepare.sh bench` installs what is missing.", flush=True)
+            print(f"  SKIPPED {what}: {error}. docs/performance.md lists what to install.", flush=True)
         except Exception:  # noqa: BLE001 - the remaining measurements are still useful
             self.failures.append(what)
             print(f"  FAILED {what}:\n{traceback.format_exc()}", flush=True)

@@ -2,7 +2,7 @@
 
 FROM python:3.13-slim-bookworm AS build
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY coord coord
 COPY recipes recipes
 COPY integrations integrations

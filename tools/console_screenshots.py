@@ -1,4 +1,4 @@
-"""Take screenshots of every console page in light, dark and narrow variants: ``make screenshots``."""
+"""Take screenshots of every console page in light, dark and narrow variants: ``nox -s screenshots``."""
 
 from __future__ import annotations
 

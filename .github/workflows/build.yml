@@ -19,7 +19,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: make dist
+      - run: make .venv/bin/nox && .venv/bin/nox -s dist
       - run: .venv/bin/python -m pytest tests/e2e/installations/test_packages.py
       - uses: actions/upload-artifact@v4
         with:
@@ -35,7 +35,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: make docs
+      - run: make .venv/bin/nox && .venv/bin/nox -s docs
       - uses: actions/upload-artifact@v4
         with:
           name: site

@@ -5,15 +5,29 @@ Requires the package ``testcontainers`` and a container engine.
 
 from __future__ import annotations
 
+from contextlib import closing
 from types import TracebackType
 from typing import Self
 
+from docker.errors import DockerException
 from testcontainers.core.container import DockerContainer
+from testcontainers.core.docker_client import DockerClient
 
 import coord
 from coord.errors import Unavailable
 
 CLIENT_PORT = 2379
+IMAGE = "quay.io/coreos/etcd:v3.6.14"
+
+
+def engine_error() -> str | None:
+    """Return why the container engine is unreachable, or None if it responds."""
+    try:
+        with closing(DockerClient().client) as engine:
+            engine.ping()
+    except (DockerException, OSError) as error:
+        return str(error)
+    return None
 
 
 class EtcdContainer:
@@ -32,7 +46,7 @@ class EtcdContainer:
         docker.errors.DockerException: If the container engine cannot be reached.
     """
 
-    def __init__(self, image: str = "quay.io/coreos/etcd:v3.6.14", *, ready_seconds: float = 60.0) -> None:
+    def __init__(self, image: str = IMAGE, *, ready_seconds: float = 60.0) -> None:
         self._ready_seconds = ready_seconds
         self._container = DockerContainer(image).with_exposed_ports(CLIENT_PORT)
         settings = {

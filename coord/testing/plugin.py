@@ -14,6 +14,7 @@ def test_a_lost_lock(coord_server, coord_client):
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,7 @@ import pytest
 if TYPE_CHECKING:  # imported lazily, because every pytest run loads this file
     from coord import Client
     from coord.server.run.local_cluster import LocalCluster
+    from coord.testing.containers import EtcdContainer
     from coord.testing.server import FaultyServer
 
 _FAST = ("--heartbeat-interval=50", "--election-timeout=500")
@@ -49,9 +51,36 @@ def coord_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
 @pytest.fixture
 def coord_client(coord_server: FaultyServer) -> Iterator[Client]:
     """A client of `coord_server`. It is the default client during the test."""
+    yield from _default_client(coord_server.url)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the setting that selects the image for `coord_etcd`."""
+    parser.addini("coord_etcd_image", "the container image that the coord_etcd fixture runs")
+
+
+@pytest.fixture(scope="session")
+def coord_etcd(pytestconfig: pytest.Config) -> Iterator[EtcdContainer]:
+    """A real etcd in a container, shared by all tests. They are skipped if there is no container engine."""
+    pytest.importorskip("testcontainers", reason="coord_etcd needs coord's extra 'testcontainers'")
+    from coord.testing.containers import IMAGE, EtcdContainer, engine_error
+
+    if error := engine_error():
+        pytest.skip(f"coord_etcd needs a container engine: {error}")
+    with EtcdContainer(pytestconfig.getini("coord_etcd_image") or IMAGE) as etcd:
+        yield etcd
+
+
+@pytest.fixture
+def coord_etcd_client(coord_etcd: EtcdContainer) -> Iterator[Client]:
+    """A client of `coord_etcd`, with a namespace of its own. It is the default client during the test."""
+    yield from _default_client(coord_etcd.url, namespace=f"test-{secrets.token_hex(8)}/")
+
+
+def _default_client(url: str, namespace: str | None = None) -> Iterator[Client]:
     from coord import connect, use_as_default
     from coord._client.default_client.aio import discard_ended_loops
 
-    with connect(coord_server.url) as client, use_as_default(client):
+    with connect(url, namespace=namespace) as client, use_as_default(client):
         yield client
         discard_ended_loops()  # otherwise the clients of asynchronous tests would try to reconnect forever

@@ -1,40 +1,29 @@
-"""The etcd container for users' tests. Skipped if no container engine is running."""
+"""The fixtures that run a user's tests against etcd in a container. Skipped if no container engine is running."""
 
 from __future__ import annotations
 
 import os
-import socket
-from collections.abc import Iterator
-
-import pytest
+import subprocess
+import sys
+from pathlib import Path
 
 import coord
 
-ENGINE = "/var/run/docker.sock"
 
-
-@pytest.fixture(scope="module")
-def url() -> Iterator[str]:
-    pytest.importorskip("testcontainers", reason="the package testcontainers is missing")
-    if "DOCKER_HOST" not in os.environ and not answers(ENGINE):
-        pytest.skip(f"no container engine listens on {ENGINE}, and DOCKER_HOST names none")
-    from coord.testing.containers import EtcdContainer
-
-    with EtcdContainer() as etcd:
-        yield etcd.url
-
-
-def answers(path: str) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        return probe.connect_ex(path) == 0
-
-
-def test_a_lock_is_held_on_etcd_in_a_container(url: str) -> None:
-    with coord.connect(url) as client, client.lock("stock") as held:
+def test_a_lock_is_held_on_etcd_in_a_container(coord_etcd_client: coord.Client) -> None:
+    with coord.lock("stock") as held:
         assert held.fence > 0
-        assert client.lock("stock").acquire(blocking=False) is False
+        assert coord_etcd_client.lock("stock").acquire(blocking=False) is False
 
 
-def test_a_service_is_found_on_etcd_in_a_container(url: str) -> None:
-    with coord.connect(url) as client, client.register("orders", "10.0.0.1:80"):
-        assert [each.address for each in client.instances("orders")] == ["10.0.0.1:80"]
+def test_a_service_is_found_on_etcd_in_a_container(coord_etcd_client: coord.Client) -> None:
+    with coord.register("orders", "127.0.0.1:80"):
+        assert [each.address for each in coord_etcd_client.instances("orders")] == ["127.0.0.1:80"]
+
+
+def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -> None:
+    (tmp_path / "test_app.py").write_text("def test_app(coord_etcd_client): assert False")
+    environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/missing.sock"}
+    command = [sys.executable, "-m", "pytest", "-rs"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode, "coord_etcd needs a container engine" in done.stdout) == (0, True), done.stdout

@@ -1,6 +1,6 @@
 """etcd's own tests, `common` and `e2e`, with this server in place of etcd.
 
-    python -m tests.e2e.etcd_suites                 # the selection of `make etcd-tests`: 2 minutes on two cores
+    python -m tests.e2e.etcd_suites                 # the selection of `nox -s etcd_tests`: 2 minutes on two cores
     python -m tests.e2e.etcd_suites --all           # every test that applies
     python -m tests.e2e.etcd_suites TestWatch TestCurlV3Auth
 

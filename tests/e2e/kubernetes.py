@@ -1,4 +1,4 @@
-"""Kubernetes on coord: `make kubernetes` compares an unmodified API server on coord with one on etcd.
+"""Kubernetes on coord: `nox -s kubernetes` compares an unmodified API server on coord with one on etcd.
 
 Each stores ConfigMaps in a three-member cluster. The guarantees that Kubernetes relies on must hold: conflicting
 updates are rejected, paginated lists are complete, a watch reports every change in order, and no object is lost when

@@ -1,4 +1,4 @@
-"""docs/reference/dependencies.md justifies every dependency and lists no unused ones, and every package is shipped."""
+"""docs/reference/dependencies.md justifies every dependency and lists no unused ones."""
 
 import re
 import tomllib
@@ -9,12 +9,12 @@ NAME = re.compile(r"^[A-Za-z0-9._-]+")
 
 
 def declared() -> set[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project = settings["project"]
     wanted = list(project["dependencies"])
-    for extra in project["optional-dependencies"].values():
-        wanted += extra
-    found = {match[0].lower() for each in wanted if (match := NAME.match(each))}
-    return found - {project["name"].lower()}
+    for group in (*project["optional-dependencies"].values(), *settings["dependency-groups"].values()):
+        wanted += [each for each in group if isinstance(each, str)]
+    return {match[0].lower() for each in wanted if (match := NAME.match(each))}
 
 
 def explained() -> dict[str, str]:
@@ -50,19 +50,8 @@ def test_floors_are_those_of_the_project():
     assert stated == floors
 
 
-def test_every_package_is_installed():
-    """A wheel contains only the listed packages. One was once built without the peer transport."""
-    listed = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
-    found = {"coord", *(f"coord.{each}" for each in ("recipes", "integrations"))}
-    for folder in ("coord", "recipes", "integrations"):
-        for path in (ROOT / folder).rglob("__init__.py"):
-            parts = path.parent.relative_to(ROOT).parts
-            found.add(".".join(parts if parts[0] == "coord" else ("coord", *parts)))
-    assert found == listed
-
-
 def test_every_dependency_is_pinned_for_development():
     lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
     report([line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+( ; .+)?", line)])
     pinned = {line.partition("==")[0] for line in lines}
-    report([f"{name} is not pinned; run `make constraints`" for name in sorted(declared() - pinned)])
+    report([f"{name} is not pinned; run `nox -s constraints`" for name in sorted(declared() - pinned)])

@@ -46,7 +46,7 @@ def test_all_commands_are_documented() -> None:
 
 @pytest.mark.parametrize("path", OUTSIDE_THE_SITE, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_work(path: Path) -> None:
-    """`make docs` checks the links of the site."""
+    """`nox -s docs` checks the links of the site."""
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text(encoding="utf-8")):
         if "://" in target:
             continue

@@ -1,4 +1,4 @@
-"""Import-time behavior. import-linter checks the layers; see pyproject.toml."""
+"""Import-time behavior. import-linter checks the layers; see .importlinter."""
 
 import ast
 import subprocess

@@ -2,7 +2,7 @@
 
 Each folder of `tests/etcd` is a Go module that pins one release. A program is built into `.etcd/` when it is first
 needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins a Kubernetes
-API server, which takes minutes to build; only `make kubernetes` needs it.
+API server, which takes minutes to build; only `nox -s kubernetes` needs it.
 
     python -m tests.support.golang 3.7 3.6      # builds these releases now
 """

@@ -24,7 +24,7 @@ MODULES = [
     *(f"coord.integrations.{path.stem}" for path in (ROOT / "integrations").glob("[a-z]*")),
 ]
 
-pytestmark = pytest.mark.skipif(not SITE.exists(), reason="`make docs` builds the site and runs these tests")
+pytestmark = pytest.mark.skipif(not SITE.exists(), reason="`nox -s docs` builds the site and runs these tests")
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""A short soak. `make soak` runs a long one."""
+"""A short soak. `nox -s soak` runs a long one."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Mutual exclusion between clients on Linux and another OS. `make windows` and `make macos` run this on Linux."""
+"""Mutual exclusion between clients on Linux and another OS. `nox -s windows` and `nox -s macos` run this on Linux."""
 
 from __future__ import annotations
 

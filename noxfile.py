@@ -1,0 +1,397 @@
+"""All development tasks: ``.venv/bin/nox --list`` shows them, and ``.venv/bin/nox -s unit -- -k lock`` runs one.
+
+The tag `test` selects what ``make test`` runs. ``.ci/run`` adds `ci` and `background`, and a release adds `release`.
+Sessions share ``.venv``, where editors and pre-commit find the same versions, and install into it only what they need.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import functools
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import nox
+from nox import Session
+from nox.command import CommandFailed
+
+nox.options.default_venv_backend = "none"
+nox.options.reuse_venv = "yes"
+nox.options.error_on_missing_interpreters = True
+nox.options.tags = ["test"]
+
+ROOT = Path(__file__).parent
+PYPROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
+EXTRAS = PYPROJECT["project"]["optional-dependencies"]
+ALL_EXTRAS = ",".join(EXTRAS)
+BIN = Path(sys.executable).parent
+FLAKY = ROOT / "build" / "flaky.txt"
+
+COMPUTING, WAITING = "-n2", "-n4"  # more tests fit on two cores if they mostly wait for servers
+BUNDLED = "--servers=bundled"
+CORE = [
+    "tests/e2e/server/test_durability.py",
+    *(f"tests/e2e/client/test_{name}.py" for name in ("exit", "fork_recipes", "frozen_holder", "local_server")),
+]
+
+os.environ["PATH"] = f"{BIN}{os.pathsep}{os.environ['PATH']}"
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # thousands of test processes would each compile all of coord
+
+
+def groups(*names: str) -> tuple[str, ...]:
+    """Return the requirements in dependency groups. The pip of Python 3.11 has no ``--group``."""
+    return nox.project.dependency_groups(PYPROJECT, *names)
+
+
+@functools.cache
+def install(*group_names: str, extras: str = ALL_EXTRAS) -> None:
+    """Install coord, extras and dependency groups into .venv, in the versions of constraints.txt."""
+    # uv is five times as fast, but does not read pip's configuration.
+    settings = subprocess.check_output([BIN / "pip", "config", "list"], text=True)
+    pip = (
+        ["pip", "install"]
+        if re.search("index[-_]url", settings)
+        else ["uv", "pip", "install", f"--python={BIN}/python"]
+    )
+    project = f".[{extras}]" if extras else "."
+    subprocess.check_call(
+        [*pip, "--quiet", "--constraint=constraints.txt", "--editable", project, *groups(*group_names)]
+    )
+
+
+def pytest(session: Session, *arguments: str, timeout: int = 300, env: dict[str, str] | None = None) -> None:
+    """Run tests. Up to four failures are repeated alone, since a busy machine can stall a process for a whole TTL."""
+    with tempfile.TemporaryDirectory() as cache:
+        command = ["python", "-m", "pytest", "-q", f"--timeout={timeout}", "--dist=worksteal", f"-ocache_dir={cache}"]
+        command += [*arguments, *session.posargs]
+        try:
+            session.run(*command, env=env)
+        except CommandFailed as failure:
+            last_failed = Path(cache, "v/cache/lastfailed")
+            failed = json.loads(last_failed.read_text()) if last_failed.exists() else {}
+            if failure.return_code != 1 or not 0 < len(failed) <= 4:
+                raise
+            session.run(*command, "--last-failed", "-n0", env=env)
+            session.warn(f"flaky: {', '.join(failed)}")
+            FLAKY.parent.mkdir(exist_ok=True)
+            with FLAKY.open("a") as file:
+                print(*failed, sep="\n", file=file)
+
+
+# --- make test
+
+
+@nox.session(tags=["test"])
+def lint(session: Session) -> None:
+    """Check the format, the lint rules and the direction of imports."""
+    install("test")
+    session.run("ruff", "format", "--check", ".")
+    session.run("ruff", "check", ".")
+    session.run("ruff", "check", "--config=tools/portability.toml", "coord", "recipes", "integrations")
+    session.run("lint-imports", "--no-logo", "--no-cache")
+
+
+@nox.session(tags=["test"])
+def types(session: Session) -> None:
+    """Check the package with mypy, and what type checkers say about its users' code."""
+    install("test")
+    session.run("mypy", "coord")
+    pytest(session, "tests/typing")
+
+
+@nox.session(tags=["test"])
+def unit(session: Session) -> None:
+    """Run the tests that start no child processes."""
+    install("test")
+    others = [f"--ignore=tests/{name}" for name in ("conformance", "e2e", "simulation", "typing")]
+    pytest(session, COMPUTING, "tests", *others, BUNDLED, "-m", "not real_etcd")
+
+
+@nox.session(tags=["test"])
+def conformance(session: Session) -> None:
+    """Test the wire protocol and the recipes on the bundled server."""
+    install("test")
+    pytest(session, WAITING, "tests/conformance", BUNDLED, "-m", "not real_etcd")
+
+
+@nox.session(tags=["test"])
+def core(session: Session) -> None:
+    """Test the main promises with real processes: one owner after a kill or a fork, and durable writes."""
+    install("test")
+    recipes = "--recipes=lock,election,queue,registry,config"
+    pytest(session, WAITING, *CORE, "tests/e2e/matrix", recipes, BUNDLED, "-m", "not slow")
+
+
+# --- .ci/run
+
+
+@nox.session
+def setup(session: Session) -> None:
+    """Install the packages of all checks, and build etcd with Go."""
+    install("e2e")
+    session.run("python", "-m", "tests.support.golang", "3.7")
+
+
+@nox.session(tags=["background"])
+def all_types(session: Session) -> None:
+    """Check the tests and tools too, with mypy and pyright, and the package for macOS and Windows."""
+    install("e2e")
+    session.run("mypy", "--cache-dir=.mypy_cache/all", "coord", "tests", "benchmarks", "tools", "noxfile.py")
+    session.run("pyright", "--pythonpath", sys.executable)
+    for platform in ("darwin", "win32"):
+        session.run("mypy", f"--platform={platform}", f"--cache-dir=.mypy_cache/{platform}", "coord")
+
+
+@nox.session(tags=["background"])
+def build_etcd_tests(session: Session) -> None:
+    """Build etcd's own tests ahead of the session that runs them."""
+    install("e2e")
+    session.run("python", "-m", "tests.e2e.etcd_suites", "--build")
+
+
+@nox.session(tags=["background"])
+def sim(session: Session) -> None:
+    """Simulate the recipes, Raft and whole members under faults."""
+    install("test")
+    pytest(session, COMPUTING, "tests/simulation", timeout=3000)  # in CI it gets almost no time during the load tests
+
+
+@nox.session(tags=["background"], venv_backend="micromamba")
+def workflows(session: Session) -> None:
+    """Lint the GitHub workflows."""
+    session.conda_install("actionlint", channel="conda-forge")
+    session.run("actionlint", *Path(".github/workflows").glob("*.yml"))
+
+
+@nox.session(tags=["background"])
+def without_symlinks(session: Session) -> None:
+    """Install and use a clone that has no symlinks, as on Windows."""
+    with tempfile.TemporaryDirectory() as clone:
+        session.run("git", "-c", "core.symlinks=false", "checkout-index", "--all", f"--prefix={clone}/")
+        with session.chdir(clone):
+            session.run("test", "!", "-L", "coord/recipes")
+            session.run("uv", "venv", "--quiet", "--python", sys.executable)
+            session.run("uv", "pip", "install", "--quiet", "--python=.venv", "--editable=.")
+            code = "import coord, coord.integrations.logging; coord.connect('memory://').counter('a').add()"
+            session.run(f"{clone}/.venv/bin/python", "-c", code)
+
+
+@nox.session(tags=["background"], venv_backend="uv", python="3.11")
+def protos(session: Session) -> None:
+    """Regenerate the protobuf messages, and fail if that changed them."""
+    # Newer compilers write a check that refuses the older runtimes that coord supports.
+    session.install("grpcio-tools==1.62.3", "setuptools<80")
+    with tempfile.TemporaryDirectory() as output:
+        targets = f"--python_out={output}", f"--pyi_out={output}"
+        session.run("python", "-m", "grpc_tools.protoc", "-I.", *targets, *Path("coord").rglob("*.proto"))
+        generated = [str(path.relative_to(output)) for path in Path(output).rglob("*_pb2.py*")]
+        _, changed, new = filecmp.cmpfiles(output, ROOT, generated, shallow=False)
+        for name in changed + new:
+            shutil.copy(Path(output, name), name)
+    if changed or new:
+        session.error(f"regenerated {', '.join(changed + new)}")
+
+
+@nox.session(tags=["ci"])
+def docs(session: Session) -> None:
+    """Build the site into build/site, and fail on any warning."""
+    install("test", "docs")
+    log = str(session.run("zensical", "build", "--strict", "--clean", silent=True))
+    if re.search("^(griffe|mkdocstrings)", log, re.M):  # Zensical prints these warnings, but does not count them
+        session.error(log)
+    pytest(session, "tests/e2e/docs")
+
+
+E2E = "tests/e2e"
+SUITES = {
+    "etcd": (WAITING, "tests/conformance", f"{E2E}/server/test_certificate_chains.py", "-m", "real_etcd"),
+    "process": (
+        *(WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/load", BUNDLED, "-m", "not slow"),
+        *(f"--ignore={path}" for path in CORE),
+    ),
+    "integrations": (WAITING, f"{E2E}/integrations", "-m", "not slow"),
+    "console": (COMPUTING, f"{E2E}/console"),
+    "installations": (COMPUTING, f"{E2E}/installations"),
+    "slow": (WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/integrations", BUNDLED, "-m", "slow"),
+    "load": (COMPUTING, f"{E2E}/load", BUNDLED, "-m", "slow"),  # these would starve the other slow tests
+    "cluster": (
+        *(COMPUTING, "--servers=cluster"),
+        *(f"tests/conformance/test_{name}.py" for name in ("lock", "election", "queue", "registry", "config")),
+    ),
+    "etcd34": (WAITING, "tests/conformance", "--servers=etcd34"),
+}
+RELEASE_SUITES = {
+    "releases": (WAITING, "tests/conformance", "--servers=etcd36,etcd35"),
+    "matrix": (WAITING, f"{E2E}/matrix"),
+}
+
+
+@nox.session
+@nox.parametrize(
+    "arguments",
+    [nox.param(arguments, id=name, tags=["ci"]) for name, arguments in SUITES.items()]
+    + [nox.param(arguments, id=name, tags=["release"]) for name, arguments in RELEASE_SUITES.items()],
+)
+def e2e(session: Session, arguments: tuple[str, ...]) -> None:
+    """Run a suite that needs other programs, or takes longer."""
+    install("e2e")
+    pytest(session, *arguments)
+
+
+@nox.session(tags=["ci"], venv_backend="uv")
+def oldest(session: Session) -> None:
+    """Test the integrations with the oldest allowed version of each framework."""
+    frameworks = set(EXTRAS) - {"discovery", "jwt", "testcontainers", "tls"}
+    pinned = [re.sub(r">=([\d.]+).*", r"==\1", each) for extra in sorted(frameworks) for each in EXTRAS[extra]]
+    session.install("--editable", f".[{ALL_EXTRAS}]", *pinned, *groups("e2e"))
+    selection = "-m", "not slow", "-k", "not e2e or test_works", "-Wignore::DeprecationWarning"
+    pytest(session, WAITING, "tests/integrations", f"{E2E}/integrations", *selection)
+
+
+# conda-forge's builds lack some functions of `os`.
+@nox.session(tags=["ci"], python=["3.12", "3.13", "3.14"], venv_backend="micromamba|uv")
+def pythons(session: Session) -> None:
+    """Test what differs between Python versions, with the oldest allowed dependencies."""
+    uv_install = str(BIN / "uv"), "pip", "install", "--quiet", f"--python={session.bin}/python"
+    extras = [f"--extra={name}" for name in ("discovery", "tls", "jwt", "flask", "prometheus")]
+    session.run(*uv_install, "--resolution=lowest-direct", "--requirements=pyproject.toml", *extras, external=True)
+    session.run(*uv_install, "--editable=.", *groups("pytest"), "gunicorn", "psycopg[binary]", external=True)
+    pytest(session, WAITING, BUNDLED, "@tests/python_versions.txt")
+
+
+@nox.session(tags=["ci"])
+def windows(session: Session) -> None:
+    """Run the portable tests on a Windows build of Python, under Wine."""
+    install("test")
+    with tempfile.TemporaryDirectory() as temporary:
+        try:
+            options = "-q", "-pno:cacheprovider", f"--basetemp=Z:{temporary}/windows", "@tests/portable.txt"
+            session.run("tools/wine.sh", "-m", "pytest", *options, "-m", "not linux and not socket_table")
+            pytest(session, f"{E2E}/portable/test_mixed.py", "-k", "windows", BUNDLED)
+        finally:
+            session.run("tools/wine.sh", "--stop")
+
+
+@nox.session(tags=["ci"])
+def macos(session: Session) -> None:
+    """Run the portable tests on an imitation of macOS."""
+    install("test")
+    pytest(session, WAITING, "@tests/portable.txt", env={"PYTHONPATH": str(ROOT / "tools" / "macos")})
+    pytest(session, f"{E2E}/portable/test_mixed.py", "-k", "macos", BUNDLED)
+
+
+@nox.session(tags=["ci"])
+def etcd_tests(session: Session) -> None:
+    """Run a selection of etcd's own tests, with this server in place of etcd."""
+    install("e2e")
+    FLAKY.parent.mkdir(exist_ok=True)
+    session.run("python", "-m", "tests.e2e.etcd_suites", "--jobs=2", f"--flaky={FLAKY}", *session.posargs)
+
+
+# --- before a release
+
+
+@nox.session(tags=["release"])
+def schedules(session: Session) -> None:
+    """Simulate 2,000 schedules of each recipe, of Raft and of whole members."""
+    install("test")
+    code = "from tests.simulation.recipes.simulator.runner import SCENARIOS; print(*SCENARIOS)"
+    scenarios = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    for simulator, *scenario in [*(("recipes", name) for name in scenarios), ("raft",), ("members",)]:
+        session.run(
+            "python", "-m", f"tests.simulation.{simulator}", *scenario, "--schedules=2000", "--jobs=2", *session.posargs
+        )
+
+
+@nox.session(tags=["release"])
+def soak(session: Session) -> None:
+    """Run three members under load and kills for 20 minutes."""
+    install("test")
+    session.run("python", "-m", "tests.e2e.load.soak", "--minutes=20", *session.posargs)
+
+
+@nox.session(tags=["release"])
+def dist(session: Session) -> None:
+    """Build the sdist, and the wheel from it, into dist/."""
+    install("e2e")
+    session.run("uv", "build", "--quiet", "--clear", "--python", sys.executable)
+    session.run("twine", "check", "--strict", *Path("dist").glob("coord*"))
+
+
+# --- other tasks
+
+
+@nox.session
+def demo(session: Session) -> None:
+    """Show what coord does, on a server of its own."""
+    install(extras="")
+    session.run("python", "tools/demo.py")
+
+
+@nox.session
+def shop(session: Session) -> None:
+    """Run the example application with the console."""
+    install("examples", extras="fastapi,console")
+    session.chdir("examples/shop")
+    session.run("honcho", "start", "--port=8000", env={"COORD_LOCAL": "1"})
+
+
+@nox.session(name="format")
+def format_code(session: Session) -> None:
+    """Regenerate the blocking classes, and format the code."""
+    install("test")
+    session.run("python", "-m", "tools.generate")
+    session.run("ruff", "format", ".")
+    session.run("ruff", "check", "--fix", ".")
+
+
+@nox.session
+def hooks(session: Session) -> None:
+    """Install the Git hooks that format, lint and regenerate code on each commit."""
+    install("test", "hooks")
+    session.run("pre-commit", "install")
+
+
+@nox.session
+def serve_docs(session: Session) -> None:
+    """Serve the site at http://127.0.0.1:8000, and rebuild it on changes."""
+    install("docs")
+    session.run("zensical", "serve")
+
+
+@nox.session
+def screenshots(session: Session) -> None:
+    """Save every page of the console in light, dark and narrow variants into build/screenshots."""
+    install("e2e")
+    session.run("python", "-m", "tools.console_screenshots")
+
+
+@nox.session
+def bench(session: Session) -> None:
+    """Run the benchmarks, and update docs/performance.md."""
+    install("bench")
+    session.run("python", "-m", "benchmarks", *session.posargs)
+
+
+@nox.session
+def kubernetes(session: Session) -> None:
+    """Compare an unmodified Kubernetes API server on coord and on etcd."""
+    install("e2e")
+    session.run("python", "-m", "tests.e2e.kubernetes")
+
+
+@nox.session
+def constraints(session: Session) -> None:
+    """Update constraints.txt after a change to pyproject.toml; with ``-- --upgrade``, to the newest versions."""
+    session.run(
+        *("uv", "pip", "compile", "--quiet", "--universal", "--python-version=3.11", "--no-annotate", "--all-extras"),
+        *(f"--group={name}" for name in PYPROJECT["dependency-groups"]),
+        *("--custom-compile-command=nox -s constraints", "--output-file=constraints.txt", "pyproject.toml"),
+        *session.posargs,
+    )
