@@ -2,7 +2,7 @@
 
 import struct
 from functools import lru_cache
-from operator import concat
+from operator import add
 from typing import Final, NamedTuple
 
 from coord._wire.mvcc_pb2 import KeyValue
@@ -92,7 +92,7 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
 
 def encode_tombstones(keys: list[bytes]) -> list[bytes]:
     """Return the stored records for deletions. Each is a `KeyValue` with only the key set."""
-    return list(map(concat, map(_key_prefix, map(len, keys)), keys))
+    return list(map(add, map(_key_prefix, map(len, keys)), keys))
 
 
 @lru_cache(maxsize=1024)

@@ -33,7 +33,7 @@ def backend() -> MemoryBackend:
     for number in range(9000):
         store.put(b"k%d" % number, b"x" * (number % 120 if number % 1000 else 20 * number), 0)
         store.commit()
-    store.delete(b"k1")
+    store.delete([b"k1"])
     store.commit()
     made.put(Bucket.AUTH_USERS, b"ann", User(name=b"ann").SerializeToString())
     return made
