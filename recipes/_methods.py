@@ -477,7 +477,13 @@ class AsyncRecipes(Checked):
         )
 
     def counter(
-        self: RecipeClient, name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None
+        self: RecipeClient,
+        name: str | bytes,
+        *,
+        start: int = 0,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
     ) -> AsyncCounter:
         """An integer shared between processes: ``await client.counter("stock").add()``.
 
@@ -485,7 +491,7 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.counter import AsyncCounter
 
-        return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum)
+        return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
         """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.

@@ -1,152 +1,112 @@
 """A shared counter whose updates are applied exactly once, even if responses are lost.
 
-The value is one key, updated by compare-and-swap on its revision. After a lost response, the value alone cannot show
-whether the update was applied, because other clients may have changed it since. Each update therefore also writes a
-receipt with its result; see `coord.recipes._base.receipts`.
+Additions are appended to a log, so they never conflict; see `coord.recipes._base.change_log`. Other updates use
+compare-and-swap.
 """
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import NamedTuple
 
-from coord._core.backend import Backend, Session
+from coord._core.backend import Backend
 from coord._core.coroutines import run_async
-from coord._core.durations import Timeout
-from coord._core.model import DEFAULT, KeyValue
+from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.keys import as_text
+from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import OutcomeUnknown, OutOfBounds, UsageError
-from coord.ops import Get, Put, Txn, unchanged
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes._base.keys import own_range
-from coord.recipes._base.receipts import Receipt, ReceiptPool
-from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import PlaceLost, with_session
-from coord.recipes._base.waiting import AcquireOptions
-
-RECEIPT_TTL: Final = 10.0
-
-Transform = Callable[[int], int | None]
-"""Computes the new value from the current one, or returns None to leave it unchanged."""
+from coord.errors import OutOfBounds
+from coord.recipes._base.change_log import SECOND, ChangeLog, Period
+from coord.recipes._base.client import Named, RecipeClient
 
 
-class ChangeResult(NamedTuple):
-    """The value after a call, whether the call changed it, and the exception that the transform raised, if any."""
+class Bounds(NamedTuple):
+    """The values that an update may produce. None means no limit."""
 
-    value: int
-    changed: bool
-    error: Exception | None = None
+    minimum: int | None = None
+    maximum: int | None = None
+
+    def allow(self, value: int) -> bool:
+        """Return whether `value` is within the bounds."""
+        return (self.minimum is None or value >= self.minimum) and (self.maximum is None or value <= self.maximum)
 
 
-class SharedNumber:
-    """A number with exactly-once updates. Thread-safe.
+class CounterOptions(NamedTuple):
+    """The arguments of a counter, with `ttl` in seconds."""
 
-    Args:
-        backend: Sends the requests.
-        key: The key that holds the number.
-        receipts: The prefix of the receipts.
-        start: The value while the key does not exist.
-    """
+    start: int = 0
+    bounds: Bounds = Bounds()
+    ttl: float | None = None
 
-    reuses_receipts = True
 
-    def __init__(self, backend: Backend, key: bytes, receipts: bytes, start: int) -> None:
-        self._backend = backend
-        self._key = key
-        self._receipts = ReceiptPool(receipts, b"0 0")
-        self._start = start
-        self._seen: KeyValue | None = None  # may be stale; each update compares its revision
+@lru_cache(maxsize=256)
+def _parse_addition(change: bytes) -> tuple[int, Bounds]:
+    amount, minimum, maximum = change.split(b" ")
+    return int(amount), Bounds(*(None if each == b"-" else int(each) for each in (minimum, maximum)))
+
+
+def _encode_addition(amount: int, bounds: Bounds) -> bytes:
+    return b" ".join([b"-" if each is None else b"%d" % each for each in (amount, *bounds)])
+
+
+class StoredCounter(ChangeLog[int]):
+    """The algorithm of a counter. Updates raise `OutOfBounds`, and the errors of `ChangeLog.update`."""
+
+    def __init__(self, backend: Backend, name: bytes, options: CounterOptions, wall_clock: Callable[[], float]) -> None:
+        super().__init__(backend, b"counters", name, wall_clock)
+        self._name = name
+        self._options = options
 
     async def get(self, deadline: float | None) -> int:
         """Return the current value."""
-        return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
+        return self._value((await self.read(deadline)).state_at(self.now()))
 
-    async def change(self, transform: Transform, deadline: float | None) -> ChangeResult:
-        """Update the number exactly once. `transform` may be called several times, and may raise.
+    async def add(self, amount: int, deadline: float | None) -> int:
+        """Add `amount` and return the new value."""
+        change = _encode_addition(amount, self._options.bounds)
+        before, after = await self.update(
+            lambda state, _now: self._replay(self._value(state), change), lambda _now: change, deadline
+        )
+        if after is None:
+            raise self._out_of_bounds(self._value(before), self._value(before) + amount)
+        return after
 
-        Raises:
-            CallTimeout: If the deadline passes. The number was not changed.
-            OutcomeUnknown: If the number may have been changed.
-        """
-        options = AcquireOptions(RECEIPT_TTL, deadline)
-        return await with_session(self._backend, options, lambda session: self._change(session, transform, deadline))
+    async def swap(self, transform: Callable[[int], int | None], deadline: float | None) -> int | None:
+        """Replace the value with ``transform(value)`` unless that is None, and return the new value or None."""
 
-    async def _change(self, session: Session, transform: Transform, deadline: float | None) -> ChangeResult:
-        retrier = Retrier(self._backend, deadline, session)
-        receipt, read = await self._receipts.acquire(session, retrier, Get(self._key))
-        reuse = False
-        try:
-            seen = self._seen if read is None else read.first
-            result = await self._commit(receipt, seen, read is not None, transform, retrier)
-            reuse = self.reuses_receipts
-        finally:
-            if not reuse:  # deleting the receipt invalidates any request that is still in flight
-                await self._backend.withdraw(receipt.ticket)
-        if reuse:
-            self._receipts.idle.append(receipt)
-        if result.error is not None:
-            raise result.error
-        return result
+        def compute(state: int | None, _now: int) -> int | None:
+            new = transform(value := self._value(state))
+            if new is not None and not self._options.bounds.allow(new):
+                raise self._out_of_bounds(value, new)
+            return new
 
-    async def _commit(
-        self, receipt: Receipt, seen: KeyValue | None, fresh: bool, transform: Transform, retrier: Retrier
-    ) -> ChangeResult:
-        """Retry the compare-and-swap until it succeeds. `fresh` means that `seen` was read during this call."""
-        conflicts = 0
-        while True:
-            self._seen, result = seen, self._compute(transform, seen)
-            if not result.changed:
-                if fresh:
-                    return result
-                fresh, seen = True, (await retrier.read(Get(self._key))).first
-                continue
-            writes, value = self._writes(result.value), b"%d" % result.value
-            compares = (receipt.unchanged, unchanged(self._key, seen))
-            reads = (Get(receipt.ticket.key), Get(self._key))
-            response, repeated = await retrier.resolve(Txn(compares, (*writes, receipt.increment(value)), reads))
-            if response.succeeded or receipt.shows_applied(response.range(0).first):
-                receipt.confirm(value)
-                written = KeyValue(self._key, writes[0].value, mod_revision=response.header.revision)
-                self._seen = written if response.succeeded else response.range(1).first
-                return result
-            if not receipt.shows_not_applied(response.range(0).first):
-                if repeated:
-                    raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
-                raise PlaceLost
-            # Another client has changed the number, so no copy of this request can still succeed.
-            fresh, seen = True, response.range(1).first
-            conflicts += 1
-            await back_off(self._backend, conflicts, receipt.ticket.key, retrier.session)
+        return (await self.update(compute, None, deadline)).after
 
-    def _compute(self, transform: Transform, seen: KeyValue | None) -> ChangeResult:
-        value = self._value(seen)
-        try:
-            new = transform(value)
-        except Exception as error:  # noqa: BLE001  # re-raised to the caller if the value turns out to be current
-            return ChangeResult(value, False, error)
-        return ChangeResult(value, False) if new is None else ChangeResult(new, True)
+    def _parse(self, value: bytes) -> int:
+        return int(value)
 
-    def _value(self, item: KeyValue | None) -> int:
-        return self._start if item is None else self._parse(item)
+    def _encode(self, state: int) -> bytes:
+        return b"%d" % state
 
-    def _parse(self, item: KeyValue) -> int:
-        return parse_number(item)
+    def _replay(self, state: int, change: bytes) -> int | None:
+        amount, bounds = _parse_addition(change)
+        return state + amount if bounds.allow(state + amount) else None
 
-    def _writes(self, value: int) -> tuple[Put, ...]:
-        """Return the operations that store a value, starting with the one that writes the number's key."""
-        return (Put(self._key, b"%d" % value),)
+    def _period(self, current: Period | None, now: int) -> Period | None:
+        if current is not None or self._options.ttl is None:
+            return current
+        return Period(linger=0, end=now + math.ceil(self._options.ttl * SECOND))
 
+    def _value(self, state: int | None) -> int:
+        return self._options.start if state is None else state
 
-def parse_number(item: KeyValue) -> int:
-    """Return the integer stored in a key.
-
-    Raises:
-        UsageError: If the key holds anything else.
-    """
-    try:
-        return int(item.value)
-    except ValueError as error:
-        raise UsageError(f"{item.name!r} does not hold a number: {item.value[:40]!r}") from error
+    def _out_of_bounds(self, value: int, new: int) -> OutOfBounds:
+        name, (minimum, maximum) = as_text(self._name), self._options.bounds
+        text = f"counter {name!r} cannot go from {value} to {new}"
+        return OutOfBounds(text, name=name, value=value, minimum=minimum, maximum=maximum)
 
 
 class AsyncCounter(Named):
@@ -159,9 +119,11 @@ class AsyncCounter(Named):
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
+        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
+            some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
 
     Example:
         >>> import coord
@@ -181,13 +143,19 @@ class AsyncCounter(Named):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
+        ttl: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
-        self._minimum = None if minimum is None else check_int(minimum, "minimum")
-        self._maximum = None if maximum is None else check_int(maximum, "maximum")
+        bounds = Bounds(
+            None if minimum is None else check_int(minimum, "minimum"),
+            None if maximum is None else check_int(maximum, "maximum"),
+        )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        key = own_range(b"counters", self._key)
-        self._number = PerBackend(client, lambda backend: SharedNumber(backend, key, key + b"/by", start))
+        self._options = CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+
+    @property
+    def _stored(self) -> StoredCounter:
+        return StoredCounter(self._client._backend, self._key, self._options, time.time)
 
     async def get(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current value.
@@ -195,10 +163,10 @@ class AsyncCounter(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return await run_async(self._number().get(self._deadline(timeout)))
+        return await run_async(self._stored.get(self._deadline(timeout)))
 
     async def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Add `n` and return the new value.
+        """Add `n` and return the new value. Concurrent additions do not conflict.
 
         Raises:
             OutOfBounds: If the result would be out of bounds. The counter is unchanged.
@@ -206,8 +174,7 @@ class AsyncCounter(Named):
             CallTimeout: If the timeout expires. The counter is unchanged.
             OutcomeUnknown: If the update may have been applied.
         """
-        check_int(n, "n")
-        return (await self._change(lambda value: value + n, timeout)).value
+        return await run_async(self._stored.add(check_int(n, "n"), self._deadline(timeout)))
 
     async def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Subtract `n` and return the new value. See `add` for the errors."""
@@ -216,13 +183,13 @@ class AsyncCounter(Named):
     async def set(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Set the value unconditionally. See `add` for the errors."""
         check_int(value, "value")
-        await self._change(lambda _: value, timeout)
+        await self._swap(lambda _: value, timeout)
 
     async def compare_and_set(self, expected: int, new: int, *, timeout: Timeout = DEFAULT) -> bool:
         """Set the value to `new` if it equals `expected`, and return whether it was set. See `add` for the errors."""
         check_int(expected, "expected")
         check_int(new, "new")
-        return (await self._change(lambda value: new if value == expected else None, timeout)).changed
+        return await self._swap(lambda value: new if value == expected else None, timeout) is not None
 
     async def update(self, function: Callable[[int], int], *, timeout: Timeout = DEFAULT) -> int:
         """Replace the value with ``function(value)`` and return the result. See `add` for the errors.
@@ -230,18 +197,9 @@ class AsyncCounter(Named):
         The function is called again after a conflict, so it must not have side effects. If it raises, the exception
         propagates and the counter is unchanged.
         """
-        return (await self._change(function, timeout)).value
+        new = await self._swap(lambda value: check_int(function(value), "the new value"), timeout)
+        assert new is not None
+        return new
 
-    async def _change(self, transform: Transform, timeout: Timeout) -> ChangeResult:
-        low, high = self._minimum, self._maximum
-
-        def bounded(value: int) -> int | None:
-            if (new := transform(value)) is None:
-                return None
-            check_int(new, "the new value")
-            if (low is not None and new < low) or (high is not None and new > high):
-                text = f"counter {self.name!r} cannot go from {value} to {new}"
-                raise OutOfBounds(text, name=self.name, value=value, minimum=low, maximum=high)
-            return new
-
-        return await run_async(self._number().change(bounded, self._deadline(timeout)))
+    async def _swap(self, transform: Callable[[int], int | None], timeout: Timeout) -> int | None:
+        return await run_async(self._stored.swap(transform, self._deadline(timeout)))

@@ -1,48 +1,50 @@
 """A cluster-wide rate limit, implemented as a shared token bucket.
 
-One key holds the time at which the bucket will be full. Acquiring tokens advances that time by compare-and-swap. If
-there are too few tokens, the caller reserves future ones in the same way and sleeps until they are available. There is
-therefore no polling, callers are served in request order, and the wait is known before any token is consumed.
+The state is the number of tokens and the bucket's clock: the latest wall-clock time of any caller. A caller with a
+slower clock does not move it backwards. Requests for tokens are appended to a log, so they never conflict; see
+`coord.recipes._base.change_log`.
 
-The key also holds the bucket's clock: the latest wall-clock time of any caller. A caller with a slower clock does not
-move it backwards.
+Tokens are taken only when they are available, so a caller that gives up leaves nothing behind. Callers that have to
+wait form a queue, whose head sleeps until there are enough tokens. New callers may overtake it, which keeps the bucket
+in use at rates that are too high for the queue.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
-import secrets
 import time
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout, seconds
+from coord._core.durations import LONGEST, NO_WAIT, Duration, Timeout, at_least_zero, seconds
 from coord._core.keys import as_text
-from coord._core.model import DEFAULT, KeyValue
+from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
-from coord.errors import CallTimeout, UsageError, WaitTimeout
-from coord.ops import Delete, Get, Txn
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes._base.keys import own_range
-from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.waiting import wait_limit
+from coord.errors import CallTimeout, LockTimeout, OutcomeUnknown, UsageError, WaitTimeout
+from coord.recipes._base.change_log import SECOND, ChangeLog, Period
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.wait_queue import Turn, WaitQueue, lock_rules
+from coord.recipes._base.waiting import AcquireOptions, acquire_options
 
 logger = logging.getLogger("coord.rate_limit")
 
-SECOND: Final = 1_000_000
-"""Stored times are whole microseconds. Costs are rounded up, so rounding never grants extra tokens."""
-
 MIN_RATE: Final = 1 / (1000 * 366 * 86400)
+
+ROUNDING: Final = 1e-9
+"""A take may overdraw the bucket by this many tokens. The deficit is kept, so rounding errors do not add up."""
 
 FRESH_SECONDS: Final = 1.0
 """How long the cached state may be used to reject calls without a request."""
 
 MAX_CLOCK_LEAD: Final = 60 * SECOND
 """If the bucket's clock is ahead of the local clock by more than this, it is considered wrong and is set back."""
+
+MIN_PERIOD: Final = 5 * SECOND  # starting a period can cost each caller a second request
+WAITER_TTL: Final = 10.0
 
 
 class Rate(NamedTuple):
@@ -54,154 +56,149 @@ class Rate(NamedTuple):
     @property
     def fill_time(self) -> int:
         """Microseconds needed to fill an empty bucket."""
-        return math.floor(self.burst * SECOND / self.per_second)
-
-    def cost(self, tokens: int) -> int:
-        """Return the microseconds needed to refill this many tokens."""
-        return math.ceil(tokens * SECOND / self.per_second)
+        return math.ceil(min(self.burst / self.per_second, LONGEST) * SECOND)
 
 
 class BucketState(NamedTuple):
-    """The stored state of a bucket. Times are Unix microseconds.
+    """The number of tokens at the time `clock`, in Unix microseconds."""
 
-    Attributes:
-        full_at: When the bucket will be full.
-        clock: The bucket's clock at the time of the write.
-        writer: Identifies the call that wrote the state.
-    """
-
-    full_at: int
+    tokens: float
     clock: int
-    writer: str = "-"
-
-    def encode(self) -> bytes:
-        """Return the stored value."""
-        return f"{self.full_at} {self.clock} {self.writer}".encode()
 
 
-def parse_state(item: KeyValue) -> BucketState:
-    """Parse the key of a bucket.
-
-    Raises:
-        UsageError: If the key holds anything else.
-    """
-    try:
-        full_at, clock, writer = item.value.decode().split(" ")
-        return BucketState(int(full_at), int(clock), writer)
-    except ValueError as error:
-        raise UsageError(f"{item.name!r} does not hold the state of a rate limit: {item.value[:80]!r}") from error
+def refilled(state: BucketState, rate: Rate, now: int) -> BucketState:
+    """Return the state at `now`. Counting tokens, rather than time, ensures that a changed rate gains none."""
+    tokens, clock = state
+    if now > clock:
+        tokens, clock = tokens + (now - clock) * rate.per_second / SECOND, now
+    return BucketState(min(tokens, rate.burst), clock)
 
 
-class Reservation(NamedTuple):
-    """The result of a request for tokens.
-
-    Attributes:
-        granted: False if the tokens would be available too late, in which case none were consumed.
-        ready: When the tokens are available, by the backend's clock.
-    """
-
-    granted: bool
-    ready: float
+def taken(state: BucketState, tokens: int, rate: Rate, now: int) -> BucketState | None:
+    """Return the state after taking tokens at `now`, or None if there are too few."""
+    available, clock = refilled(state, rate, now)
+    return BucketState(available - tokens, clock) if available + ROUNDING >= tokens else None
 
 
-class TokenBucket:
-    """The algorithm of a rate limit. Thread-safe.
+@lru_cache(maxsize=256)
+def _parse_request(request: bytes) -> tuple[int, Rate]:
+    tokens, per_second, burst = request.split(b" ")
+    return int(tokens), Rate(float(per_second), int(burst))
 
-    Args:
-        backend: Sends the requests.
-        name: The name of the rate limit.
-        rate: The refill rate and capacity.
-        wall_clock: Returns the Unix time.
-        salt: Identifies this client's writes. It must differ between clients.
-    """
 
-    def __init__(self, backend: Backend, name: bytes, rate: Rate, wall_clock: Callable[[], float], salt: str) -> None:
-        self._backend = backend
+class TokenBucket(ChangeLog[BucketState]):
+    """The algorithm of a rate limit. Thread-safe."""
+
+    def __init__(self, backend: Backend, name: bytes, rate: Rate, wall_clock: Callable[[], float]) -> None:
+        super().__init__(backend, b"rate-limits", name, wall_clock)
+        self._name = name
         self._rate = rate
-        self._wall_clock = wall_clock
-        self._salt = salt
-        self._calls = itertools.count(1)  # thread-safe
-        self._key: Final = own_range(b"rate-limits", name)
-        self._seen: KeyValue | None = None  # may be stale; each write compares its revision
-        self._seen_at = float("-inf")
-        self._warned = False
 
-    async def take(self, tokens: int, deadline: float | None, *, wait: bool = True) -> Reservation:
-        """Reserve tokens that are available by the deadline, or immediately if `wait` is false. Does not sleep.
+    async def acquire(self, tokens: int, options: AcquireOptions) -> None:
+        """Take tokens, and wait for a turn if there are too few.
+
+        Raises:
+            WaitTimeout: As soon as it is clear that the tokens will not be available by the deadline.
+            CallTimeout: If the server is unreachable. The tokens may have been consumed.
+        """
+        if not (delay := await self.take(tokens, self._attempt_deadline(options))):
+            return
+        self._check_delay(delay, options)
+        queue = WaitQueue(self._backend, lock_rules(self._key + b"/line")._replace(name=self._name))
+        try:
+            turn = await queue.take(b"", options, Turn)
+        except LockTimeout:
+            raise self._exceeded(tokens / self._rate.per_second) from None
+        try:
+            while delay := await self.take(tokens, self._attempt_deadline(options)):
+                self._check_delay(delay, options)
+                await self._backend.sleep(until=self._backend.now() + delay)
+        finally:
+            await self._backend.withdraw(turn.place.ticket)
+
+    async def take(self, tokens: int, deadline: float | None) -> float:
+        """Take tokens and return 0, or take none and return the seconds until there are enough.
 
         Raises:
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
         """
-        writer = f"{self._salt}-{next(self._calls)}"
-        retrier = Retrier(self._backend, deadline)
-        conflicts = 0
+        rate = self._rate
         while True:
-            seen_at, seen = self._seen_at, self._seen
-            state = self.state_after(seen, tokens, writer)
-            ready = self._ready_at(state)
-            if (not wait and self._waiting_time(state)) or (deadline is not None and ready > deadline):
-                # A newer state can only have fewer tokens, unless the bucket was reset.
-                if self._backend.now() - seen_at < FRESH_SECONDS:
-                    return Reservation(False, ready)
-                try:
-                    self._remember((await retrier.read(Get(self._key))).first)
-                except CallTimeout:
-                    return Reservation(False, ready)
-                continue
-            _, item = await retrier.swap(self._key, seen, state.encode())
-            self._remember(item)
-            if item is not None and (found := parse_state(item)).writer == writer:  # also after a lost response
-                return Reservation(True, self._ready_at(found))
-            conflicts += 1
-            await back_off(self._backend, conflicts, self._salt.encode())
+            try:
+                before, after = await self.update(
+                    lambda state, now: taken(self._current(state, now), tokens, rate, now),
+                    lambda now: b"%d %d %r %d" % (now, tokens, *rate),
+                    deadline,
+                    trust_seconds=FRESH_SECONDS,
+                )
+            except OutcomeUnknown as error:  # taking the tokens again can only admit fewer calls
+                if deadline is not None and self._backend.now() >= deadline:
+                    raise CallTimeout(f"the server did not respond in time: {error}") from error
+            else:
+                return 0.0 if after is not None else self._delay(before, tokens)
 
     async def available(self, deadline: float | None) -> float:
         """Return the number of tokens currently available."""
-        state = self._current_state((await self._backend.range(Get(self._key), deadline=deadline)).first)
-        until_full = max(0, state.full_at - state.clock)
-        return max(0, self._rate.fill_time - until_full) * self._rate.per_second / SECOND
+        snapshot, now = await self.read(deadline), self.now()
+        return max(0.0, refilled(self._current(snapshot.state_at(now), now), self._rate, now).tokens)
 
-    async def reset(self, deadline: float | None) -> None:
-        """Refill the bucket to its capacity."""
-        await self._backend.txn(Txn(then=(Delete(self._key),)), deadline=deadline)
-        self._seen = None
+    def _attempt_deadline(self, options: AcquireOptions) -> float | None:
+        """Leave time for a request, since the tokens may become available just before the deadline."""
+        return None if options.deadline is None else max(options.deadline, self._backend.now() + NO_WAIT)
 
-    def state_after(self, seen: KeyValue | None, tokens: int, writer: str) -> BucketState:
-        """Return the state after consuming tokens."""
-        state = self._current_state(seen)
-        return BucketState(max(state.full_at, state.clock) + self._rate.cost(tokens), state.clock, writer)
+    def _delay(self, state: BucketState | None, tokens: int) -> float:
+        now = self.now()
+        available, clock = refilled(self._current(state, now), self._rate, now)
+        return (clock - now + 1) / SECOND + max(0.0, tokens - available) / self._rate.per_second
 
-    def _current_state(self, seen: KeyValue | None) -> BucketState:
-        """Return the stored state, with the bucket's clock advanced to the current time."""
-        wall = int(self._wall_clock() * SECOND)
-        if seen is None:
-            return BucketState(wall, wall)
-        state = parse_state(seen)
-        ahead = state.clock - wall
-        if ahead <= MAX_CLOCK_LEAD:
-            return state._replace(clock=max(state.clock, wall))
-        if not self._warned:
-            self._warned = True
-            text = "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back"
-            logger.warning(text, as_text(self._key), ahead / SECOND)
-        # Shift both times equally, so that no tokens are gained.
-        return state._replace(full_at=state.full_at - ahead, clock=wall)
+    def _check_delay(self, delay: float, options: AcquireOptions) -> None:
+        if not options.wait or (options.deadline is not None and self._backend.now() + delay > options.deadline):
+            raise self._exceeded(delay)
 
-    def _waiting_time(self, state: BucketState) -> int:
-        """Return the microseconds until the most recently reserved tokens are available."""
-        return max(0, state.full_at - state.clock - self._rate.fill_time)
+    def _exceeded(self, delay: float) -> WaitTimeout:
+        name = as_text(self._name)
+        return WaitTimeout(f"rate limit {name!r} exceeded; retry in {delay:.3f} s", name=name, retry_after=delay)
 
-    def _ready_at(self, state: BucketState) -> float:
-        return self._backend.now() + self._waiting_time(state) / SECOND
+    def _current(self, state: BucketState | None, now: int) -> BucketState:
+        return BucketState(self._rate.burst, now) if state is None else self._corrected(state, now)
 
-    def _remember(self, item: KeyValue | None) -> None:
-        self._seen, self._seen_at = item, self._backend.now()
+    def _corrected(self, state: BucketState, now: int) -> BucketState:
+        if state.clock - now <= MAX_CLOCK_LEAD:
+            return state
+        _warn_clock_lead(self._name, state.clock, self._wall_clock)
+        return state._replace(clock=now)
+
+    def _parse(self, value: bytes) -> BucketState:
+        tokens, clock = value.split(b" ")
+        return BucketState(float(tokens), int(clock))
+
+    def _encode(self, state: BucketState) -> bytes:
+        return b"%r %d" % state
+
+    def _replay(self, state: BucketState, change: bytes) -> BucketState | None:
+        now, _, request = change.partition(b" ")
+        return taken(state, *_parse_request(request), int(now))
+
+    def _period(self, current: Period | None, now: int) -> Period:
+        """The bucket lingers until it is full for the slowest rate that has used it."""
+        linger = max(self._rate.fill_time, 0 if current is None else current.linger)
+        end = now + max(linger, MIN_PERIOD)
+        if current is not None and current.linger == linger and now < current.end <= end + MAX_CLOCK_LEAD:
+            return current
+        return Period(linger, end)
+
+
+@lru_cache(maxsize=256)  # once for each wrong time
+def _warn_clock_lead(name: bytes, clock: int, wall_clock: Callable[[], float]) -> None:
+    text = "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back"
+    logger.warning(text, as_text(name), clock / SECOND - wall_clock())
 
 
 class AsyncRateLimit(Named):
     """A rate limit shared between processes: ``await client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
+    every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
 
     Args:
@@ -231,31 +228,26 @@ class AsyncRateLimit(Named):
         if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
-        key, speed = self._key, Rate(rate / length, capacity)
-        self._rate = speed
-        self._bucket = PerBackend(
-            client, lambda backend: TokenBucket(backend, key, speed, time.time, secrets.token_hex(6))
-        )
+        self._rate = Rate(rate / length, capacity)
+
+    @property
+    def _bucket(self) -> TokenBucket:
+        return TokenBucket(self._client._backend, self._key, self._rate, time.time)
 
     async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in request order. By default there is no timeout; a timeout of 0 does not wait. Tokens are
-        not refunded if the wait is interrupted.
+        Waiting callers take turns, but a new caller that finds enough tokens does not wait for them. By default there
+        is no timeout; a timeout of 0 does not wait. A caller that gives up while it waits consumes no tokens.
 
         Raises:
-            WaitTimeout: If the tokens would not be available in time. It is raised immediately; see its `retry_after`.
+            WaitTimeout: If the tokens are not available in time, or immediately if they cannot be. Its `retry_after`
+                is an estimate, which ignores other callers.
             CallTimeout: If the server is unreachable.
             UsageError: If `n` exceeds the burst.
         """
-        backend, tokens = self._client._backend, self._check_tokens(n)
-        within = wait_limit(backend, timeout)
-        reservation = await run_async(self._bucket().take(tokens, within.deadline, wait=within.wait))
-        if not reservation.granted:
-            after = max(0.0, reservation.ready - backend.now())
-            text = f"rate limit {self.name!r} exceeded; retry in {after:.3f} s"
-            raise WaitTimeout(text, name=self.name, retry_after=after)
-        await run_async(backend.sleep(until=reservation.ready))
+        options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
+        await run_async(self._bucket.acquire(self._check_tokens(n), options))
 
     async def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.
@@ -264,8 +256,7 @@ class AsyncRateLimit(Named):
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
             UsageError: If `n` exceeds the burst.
         """
-        tokens, deadline = self._check_tokens(n), self._deadline(DEFAULT)
-        return (await run_async(self._bucket().take(tokens, deadline, wait=False))).granted
+        return not await run_async(self._bucket.take(self._check_tokens(n), self._deadline(DEFAULT)))
 
     async def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.
@@ -273,7 +264,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return await run_async(self._bucket().available(self._deadline(timeout)))
+        return await run_async(self._bucket.available(self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Refill the bucket.
@@ -281,7 +272,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
-        await run_async(self._bucket().reset(self._deadline(timeout)))
+        await run_async(self._bucket.clear(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
         return check_int(n, "n", minimum=1, maximum=self._rate.burst)

@@ -16,11 +16,11 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord._core.waiting import async_mutex
+from coord.errors import UsageError
 from coord.ops import Get
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes.counter import parse_number
 
 MAX_BLOCK: Final = 1_000_000
 
@@ -119,4 +119,9 @@ class AsyncIdSequence(Named):
             await run_async(back_off(retrier.backend, conflicts, self._salt))
 
     def _last_in(self, found: KeyValue | None) -> int:
-        return self._start - 1 if found is None else parse_number(found)
+        if found is None:
+            return self._start - 1
+        try:
+            return int(found.value)
+        except ValueError as error:
+            raise UsageError(f"{found.name!r} does not hold a number: {found.value[:40]!r}") from error

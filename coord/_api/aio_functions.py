@@ -940,7 +940,12 @@ async def stm(
 
 
 def counter(
-    name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None
+    name: str | bytes,
+    *,
+    start: int = 0,
+    minimum: int | None = None,
+    maximum: int | None = None,
+    ttl: Duration | None = None,
 ) -> AsyncCounter:
     """An integer shared between processes: ``await client.counter("stock").add()``.
 
@@ -951,9 +956,11 @@ def counter(
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
+        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
+            some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
 
     Example:
         >>> import coord
@@ -964,7 +971,7 @@ def counter(
     """
     from coord.recipes.counter import AsyncCounter
 
-    return AsyncCounter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum)
+    return AsyncCounter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
 
 
 def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
@@ -996,7 +1003,8 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSeq
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> AsyncRateLimit:
     """A rate limit shared between processes: ``await client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
+    every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
 
     Args:

@@ -940,7 +940,14 @@ def stm(
     )
 
 
-def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None) -> Counter:
+def counter(
+    name: str | bytes,
+    *,
+    start: int = 0,
+    minimum: int | None = None,
+    maximum: int | None = None,
+    ttl: Duration | None = None,
+) -> Counter:
     """An integer shared between processes: ``client.counter("stock").add()``.
 
     Each update is applied exactly once, even if responses are lost. Threads and tasks can share one counter object.
@@ -950,9 +957,11 @@ def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, ma
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
+        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
+            some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
 
     Example:
         >>> import coord
@@ -963,7 +972,7 @@ def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, ma
     """
     from coord.recipes._blocking.counter import Counter
 
-    return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum)
+    return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
 
 
 def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
@@ -995,7 +1004,8 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> RateLimit:
     """A rate limit shared between processes: ``client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
+    every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
 
     Args:

@@ -472,7 +472,13 @@ class Recipes(Checked):
         return stm(self, fn, isolation=isolation, max_attempts=max_attempts, prefetch=prefetch, timeout=timeout)
 
     def counter(
-        self: RecipeClient, name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None
+        self: RecipeClient,
+        name: str | bytes,
+        *,
+        start: int = 0,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
     ) -> Counter:
         """An integer shared between processes: ``client.counter("stock").add()``.
 
@@ -480,7 +486,7 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.counter import Counter
 
-        return Counter(self, name, start=start, minimum=minimum, maximum=maximum)
+        return Counter(self, name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
         """Generates cluster-wide unique IDs: ``client.sequence("orders").next()``.

@@ -3,16 +3,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout
+from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import OutOfBounds
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes._base.keys import own_range
-from coord.recipes.counter import ChangeResult, SharedNumber, Transform
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 
 
 class Counter(Named):
@@ -25,9 +24,11 @@ class Counter(Named):
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
+        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
+            some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
 
     Example:
         >>> import coord
@@ -47,13 +48,19 @@ class Counter(Named):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
+        ttl: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
-        self._minimum = None if minimum is None else check_int(minimum, "minimum")
-        self._maximum = None if maximum is None else check_int(maximum, "maximum")
+        bounds = Bounds(
+            None if minimum is None else check_int(minimum, "minimum"),
+            None if maximum is None else check_int(maximum, "maximum"),
+        )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        key = own_range(b"counters", self._key)
-        self._number = PerBackend(client, lambda backend: SharedNumber(backend, key, key + b"/by", start))
+        self._options = CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+
+    @property
+    def _stored(self) -> StoredCounter:
+        return StoredCounter(self._client._backend, self._key, self._options, time.time)
 
     def get(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current value.
@@ -61,10 +68,10 @@ class Counter(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return run_blocking(self._number().get(self._deadline(timeout)))
+        return run_blocking(self._stored.get(self._deadline(timeout)))
 
     def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Add `n` and return the new value.
+        """Add `n` and return the new value. Concurrent additions do not conflict.
 
         Raises:
             OutOfBounds: If the result would be out of bounds. The counter is unchanged.
@@ -72,8 +79,7 @@ class Counter(Named):
             CallTimeout: If the timeout expires. The counter is unchanged.
             OutcomeUnknown: If the update may have been applied.
         """
-        check_int(n, "n")
-        return (self._change(lambda value: value + n, timeout)).value
+        return run_blocking(self._stored.add(check_int(n, "n"), self._deadline(timeout)))
 
     def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Subtract `n` and return the new value. See `add` for the errors."""
@@ -82,13 +88,13 @@ class Counter(Named):
     def set(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Set the value unconditionally. See `add` for the errors."""
         check_int(value, "value")
-        self._change(lambda _: value, timeout)
+        self._swap(lambda _: value, timeout)
 
     def compare_and_set(self, expected: int, new: int, *, timeout: Timeout = DEFAULT) -> bool:
         """Set the value to `new` if it equals `expected`, and return whether it was set. See `add` for the errors."""
         check_int(expected, "expected")
         check_int(new, "new")
-        return (self._change(lambda value: new if value == expected else None, timeout)).changed
+        return self._swap(lambda value: new if value == expected else None, timeout) is not None
 
     def update(self, function: Callable[[int], int], *, timeout: Timeout = DEFAULT) -> int:
         """Replace the value with ``function(value)`` and return the result. See `add` for the errors.
@@ -96,18 +102,9 @@ class Counter(Named):
         The function is called again after a conflict, so it must not have side effects. If it raises, the exception
         propagates and the counter is unchanged.
         """
-        return (self._change(function, timeout)).value
+        new = self._swap(lambda value: check_int(function(value), "the new value"), timeout)
+        assert new is not None
+        return new
 
-    def _change(self, transform: Transform, timeout: Timeout) -> ChangeResult:
-        low, high = self._minimum, self._maximum
-
-        def bounded(value: int) -> int | None:
-            if (new := transform(value)) is None:
-                return None
-            check_int(new, "the new value")
-            if (low is not None and new < low) or (high is not None and new > high):
-                text = f"counter {self.name!r} cannot go from {value} to {new}"
-                raise OutOfBounds(text, name=self.name, value=value, minimum=low, maximum=high)
-            return new
-
-        return run_blocking(self._number().change(bounded, self._deadline(timeout)))
+    def _swap(self, transform: Callable[[int], int | None], timeout: Timeout) -> int | None:
+        return run_blocking(self._stored.swap(transform, self._deadline(timeout)))

@@ -4,23 +4,24 @@
 from __future__ import annotations
 
 import math
-import secrets
 import time
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
-from coord.errors import UsageError, WaitTimeout
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes._base.waiting import wait_limit
-from coord.recipes.rate_limit import MIN_RATE, SECOND, Rate, TokenBucket
+from coord.errors import UsageError
+from coord.recipes._base.change_log import SECOND
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.waiting import acquire_options
+from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket
 
 
 class RateLimit(Named):
     """A rate limit shared between processes: ``client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
+    every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
 
     Args:
@@ -50,31 +51,26 @@ class RateLimit(Named):
         if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
-        key, speed = self._key, Rate(rate / length, capacity)
-        self._rate = speed
-        self._bucket = PerBackend(
-            client, lambda backend: TokenBucket(backend, key, speed, time.time, secrets.token_hex(6))
-        )
+        self._rate = Rate(rate / length, capacity)
+
+    @property
+    def _bucket(self) -> TokenBucket:
+        return TokenBucket(self._client._backend, self._key, self._rate, time.time)
 
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in request order. By default there is no timeout; a timeout of 0 does not wait. Tokens are
-        not refunded if the wait is interrupted.
+        Waiting callers take turns, but a new caller that finds enough tokens does not wait for them. By default there
+        is no timeout; a timeout of 0 does not wait. A caller that gives up while it waits consumes no tokens.
 
         Raises:
-            WaitTimeout: If the tokens would not be available in time. It is raised immediately; see its `retry_after`.
+            WaitTimeout: If the tokens are not available in time, or immediately if they cannot be. Its `retry_after`
+                is an estimate, which ignores other callers.
             CallTimeout: If the server is unreachable.
             UsageError: If `n` exceeds the burst.
         """
-        backend, tokens = self._client._backend, self._check_tokens(n)
-        within = wait_limit(backend, timeout)
-        reservation = run_blocking(self._bucket().take(tokens, within.deadline, wait=within.wait))
-        if not reservation.granted:
-            after = max(0.0, reservation.ready - backend.now())
-            text = f"rate limit {self.name!r} exceeded; retry in {after:.3f} s"
-            raise WaitTimeout(text, name=self.name, retry_after=after)
-        run_blocking(backend.sleep(until=reservation.ready))
+        options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
+        run_blocking(self._bucket.acquire(self._check_tokens(n), options))
 
     def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.
@@ -83,8 +79,7 @@ class RateLimit(Named):
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
             UsageError: If `n` exceeds the burst.
         """
-        tokens, deadline = self._check_tokens(n), self._deadline(DEFAULT)
-        return (run_blocking(self._bucket().take(tokens, deadline, wait=False))).granted
+        return not run_blocking(self._bucket.take(self._check_tokens(n), self._deadline(DEFAULT)))
 
     def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.
@@ -92,7 +87,7 @@ class RateLimit(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return run_blocking(self._bucket().available(self._deadline(timeout)))
+        return run_blocking(self._bucket.available(self._deadline(timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Refill the bucket.
@@ -100,7 +95,7 @@ class RateLimit(Named):
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
-        run_blocking(self._bucket().reset(self._deadline(timeout)))
+        run_blocking(self._bucket.clear(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
         return check_int(n, "n", minimum=1, maximum=self._rate.burst)

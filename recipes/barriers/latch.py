@@ -1,7 +1,7 @@
 """A countdown latch.
 
-The count is stored in ``coord/latches/<name>/count`` and is changed exactly once per call, like a counter. The last
-decrement also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
+The count is stored in ``coord/latches/<name>/count`` and is changed exactly once per call. The last decrement
+also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from coord.ops import Get, Put
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier
+from coord.recipes._base.shared_number import SharedNumber
 from coord.recipes._base.waiting import WaitLimit, wait_on
 from coord.recipes.barriers.event import wait_for_key
-from coord.recipes.counter import SharedNumber
 
 MAX_COUNT: Final = 100_000_000
 
@@ -31,15 +31,13 @@ _COUNT: Final = re.compile(rb"([0-9]{1,9}) of ([0-9]{1,9})")
 class StoredLatch(SharedNumber):
     """The stored state of a latch. Its methods raise `UsageError` if the stored initial count differs."""
 
-    reuses_receipts = False
-
     def __init__(self, backend: Backend, name: bytes, initial: int) -> None:
         self._root = own_range(b"latches", name)
         super().__init__(backend, self._root + b"/count", self._root + b"/calls", initial)
 
     async def count_down(self, steps: int, deadline: float | None) -> int:
         """Count down exactly once, and return the new count."""
-        return (await self.change(lambda count: max(0, count - steps) if count else None, deadline)).value
+        return await self.change(lambda count: max(0, count - steps) if count else None, deadline)
 
     async def wait_for_zero(self, retrier: Retrier, limit: WaitLimit) -> None:
         """Wait until the count is 0."""

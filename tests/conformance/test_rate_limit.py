@@ -31,4 +31,4 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
     with pytest.raises(coord.WaitTimeout) as caught:
         mails.acquire(timeout=1)
     assert 0 < caught.value.retry_after <= 1800
-    assert len(client.range("", prefix=True).items) == 2, "one key for each name"
+    assert all(item.lease for item in client.scan(""))

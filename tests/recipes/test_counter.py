@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds, UsageError
 from coord.ops import Get
 from coord.recipes._blocking.counter import Counter
-from tests.recipes.faults import lose_responses
+from coord.recipes.counter import StoredCounter
+from tests.recipes.faults import lose_responses, place_with_wall_clock
 from tests.support.direct_backend import Place
 
 NUMBER = b"coord/counters/stock"
@@ -47,7 +49,6 @@ def test_bounds() -> None:
     with pytest.raises(OutOfBounds):
         stock.add()
     assert stock.get() == 5
-    assert len(place.server.keys(b"coord/counters/stock/by/")) == 2
 
 
 def test_an_error_of_the_function_changes_nothing() -> None:
@@ -64,18 +65,71 @@ def test_an_error_of_the_function_changes_nothing() -> None:
     assert counter.add() == 1
 
 
-def test_an_update_costs_one_request_plus_one_per_conflict() -> None:
+def test_an_addition_costs_one_request_however_many_clients_compete() -> None:
+    place = Place()
+    clients = [place.client() for _ in range(32)]
+    for client in clients:
+        Counter(client, "other").add()  # creates the client's receipt
+        client.requests.clear()
+    assert [Counter(client, "stock").add() for _ in range(10) for client in clients] == list(range(1, 321))
+    folds = 320 // StoredCounter.fold_after
+    assert sum(len(client.requests) for client in clients) <= 320 + folds
+    assert len(place.server.keys(NUMBER)) <= StoredCounter.fold_after
+
+
+def test_each_pending_change_keeps_its_own_bounds() -> None:
+    place = Place()
+    low, high = Counter(place.client(), "stock", maximum=2), Counter(place.client(), "stock", maximum=9)
+    assert [low.add(), high.add(4)] == [1, 5]
+    with pytest.raises(OutOfBounds, match="cannot go from 5 to 6"):
+        low.add()  # its cached value allows the change, so it is appended and rejected by the replay
+    assert [high.add(), low.get()] == [6, 6]
+    assert not low.compare_and_set(5, 0)
+    assert high.compare_and_set(6, 7)
+    assert place.server.keys(NUMBER) == [NUMBER]
+
+
+def test_a_lost_response_is_recovered_although_others_have_folded_the_change() -> None:
+    place = Place()
+    client, other = place.client(), Counter(place.client(), "stock")
+    Counter(client, "stock").add()
+    other.add()
+    lose_responses(client, True, then=lambda: other.set(other.get() + 100))
+    assert Counter(client, "stock").add(10) == 12
+    assert other.get() == 112
+
+
+def test_a_counter_restarts_after_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The keys expire one by one, and none of them may count early or late."""
+    place = place_with_wall_clock(monkeypatch)
+
+    def after(seconds: float) -> Counter:
+        place.clock.advance(seconds)
+        place.server.expire()
+        return Counter(place.client(), "stock", start=10, ttl="1h")
+
+    assert [after(0).add(), after(3000).add(), after(599).add(), after(2).get()] == [11, 12, 13, 10]
+    assert after(1000).get() == 10
+    assert NUMBER not in place.server.keys(NUMBER) != []
+    assert [after(0).add(), after(3599).add(), after(2).add()] == [11, 12, 11]
+    after(2 * 3600)
+    assert place.server.keys(b"") == []
+
+
+def test_an_idle_receipt_is_deleted() -> None:
     place = Place()
     client = place.client()
-    counter = Counter(client, "stock")
-    counter.add()
-    client.requests.clear()
-    counter.add()
-    assert len(client.requests) == 1
-    Counter(place.client(), "stock").add()
-    client.requests.clear()
-    assert counter.add() == 4
-    assert len(client.requests) == 2
+    Counter(client, "stock").add()
+    run_blocking(client.sleep(until=client.now() + 60))
+    assert place.server.keys(b"") == [NUMBER]
+    assert Counter(client, "stock").add() == 2
+
+
+def test_a_foreign_value_is_reported() -> None:
+    place = Place()
+    place.server.put(NUMBER, b"many")
+    with pytest.raises(UsageError, match="holds an invalid value"):
+        Counter(place.client(), "stock").add()
 
 
 def test_an_unknown_outcome_is_reported() -> None:
@@ -84,7 +138,7 @@ def test_an_unknown_outcome_is_reported() -> None:
     lose_responses(client, *[False] * 100, skip=1)
     with pytest.raises(OutcomeUnknown):
         Counter(client, "stock").add(timeout=2)
-    assert place.server.keys(b"coord/counters/stock/by/") == []
+    assert place.server.keys(b"coord/counters/!receipts/") == []
     client = place.client()
     lose_responses(client, True, skip=1, then=lambda: place.server.revoke(client.sessions()[0].lease))
     with pytest.raises(OutcomeUnknown, match="the lease expired"):

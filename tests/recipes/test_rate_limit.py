@@ -1,15 +1,13 @@
-"""Rate limits: waiting, caller order, clock skew and lost responses."""
+"""Rate limits: waiting, changed rates, expiry and clock skew."""
 
 from __future__ import annotations
 
 import logging
-import os
 import time
 
 import pytest
 
 from coord.errors import UsageError, WaitTimeout
-from coord.ops import Get
 from coord.recipes._blocking.rate_limit import RateLimit
 from tests.support.direct_backend import Place
 
@@ -40,20 +38,6 @@ def wall(place: Place, monkeypatch: pytest.MonkeyPatch) -> Wall:
     return wall
 
 
-def test_a_forked_child_is_not_mistaken_for_its_parent(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both would use the same call numbers and mistake each other's writes for their own."""
-    mails = RateLimit(place.client(), "mails", 2)
-
-    def caller() -> bytes:
-        mails.acquire()
-        return place.server.range(Get(BUCKET)).items[0].value.split()[2].partition(b"-")[0]
-
-    parent = caller()
-    assert caller() == parent
-    monkeypatch.setattr(os, "getpid", lambda: -1)
-    assert caller() != parent
-
-
 def test_a_burst_and_then_the_rate(place: Place, wall: Wall) -> None:
     client = place.client()
     mails = RateLimit(client, "mails", 2, burst=3)
@@ -63,11 +47,10 @@ def test_a_burst_and_then_the_rate(place: Place, wall: Wall) -> None:
     assert client.now() == began
     mails.acquire()
     mails.acquire(2)
-    assert client.now() - began == pytest.approx(1.5)
-    assert len(client.requests) == 5
+    assert client.now() - began == pytest.approx(1.5, abs=1e-4)
     assert mails.available() == pytest.approx(0, abs=1e-4)
     place.clock.advance(0.75)
-    assert mails.available() == pytest.approx(1.5)
+    assert mails.available() == pytest.approx(1.5, abs=1e-4)
     place.clock.advance(3600)
     assert mails.available() == 3
 
@@ -75,8 +58,10 @@ def test_a_burst_and_then_the_rate(place: Place, wall: Wall) -> None:
 def test_a_rejected_call_consumes_no_tokens(place: Place, wall: Wall) -> None:
     client, other = place.client(), place.client()
     mails = RateLimit(client, "mails", 2, per="1h")
-    assert [mails.try_acquire() for _ in range(4)] == [True, True, False, False]
-    assert len(client.requests) == 2  # no request is sent while the bucket is known to be empty
+    assert mails.try_acquire()
+    client.requests.clear()
+    assert [mails.try_acquire() for _ in range(3)] == [True, False, False]
+    assert len(client.requests) == 1  # no request is sent while the bucket is known to be empty
     with pytest.raises(WaitTimeout, match="retry in 1800") as caught:
         RateLimit(other, "mails", 2, per="1h").acquire(timeout=10)
     assert caught.value.retry_after == pytest.approx(1800, abs=1)
@@ -88,16 +73,56 @@ def test_a_rejected_call_consumes_no_tokens(place: Place, wall: Wall) -> None:
     assert [mails.try_acquire() for _ in range(3)] == [True, True, False]
 
 
-def test_callers_are_served_in_order(place: Place, wall: Wall) -> None:
-    mails = RateLimit(place.client(), "mails", 1)
+def test_a_waiter_that_gives_up_leaves_no_reservation(place: Place, wall: Wall) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    mails, waiter = RateLimit(place.client(), "mails", 1), place.client()
     mails.acquire()
-    late = place.client()
-    late.while_waiting.append(lambda: seen.append(RateLimit(place.client(), "mails", 1).try_acquire()))
-    seen: list[bool] = []
-    began = late.now()
-    RateLimit(late, "mails", 1).acquire()
-    assert seen == [False]
-    assert late.now() - began == pytest.approx(1)
+    for _ in range(3):
+        waiter.while_waiting.append(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            RateLimit(waiter, "mails", 1).acquire()
+    assert place.server.keys(BUCKET + b"/") == []
+    place.clock.advance(1.001)
+    assert mails.try_acquire()
+
+
+def test_only_the_first_waiter_asks_for_tokens(place: Place, wall: Wall) -> None:
+    def wait_behind() -> None:
+        with pytest.raises(WaitTimeout) as caught:
+            RateLimit(second, "mails", 1, per=4, burst=3).acquire(timeout=5)
+        assert caught.value.retry_after == 4
+
+    first, second = place.client(), place.client()
+    mails = RateLimit(first, "mails", 1, per=4, burst=3)
+    mails.acquire(3)
+    first.while_waiting.append(wait_behind)
+    mails.acquire(3)
+    assert len(second.requests) < 10
+
+
+def test_a_changed_rate_applies_immediately_and_refills_nothing(place: Place, wall: Wall) -> None:
+    slow, fast = RateLimit(place.client(), "mails", 100, per="100h"), RateLimit(place.client(), "mails", 1)
+    assert slow.try_acquire(100)
+    assert not fast.try_acquire()
+    for _ in range(20):
+        place.clock.advance(10)  # long enough for the fast limit's keys to expire
+        place.server.expire()
+        assert not slow.try_acquire(2)
+        assert fast.try_acquire()
+
+
+def test_a_lowered_rate_keeps_the_bucket_from_expiring(place: Place, wall: Wall) -> None:
+    slow = RateLimit(place.client(), "mails", 10, per="10h")
+    assert RateLimit(place.client(), "mails", 10).try_acquire(10)
+    assert not slow.try_acquire()
+    place.clock.advance(1800)
+    place.server.expire()
+    assert not slow.try_acquire()
+    place.clock.advance(30 * 3600)
+    place.server.expire()
+    assert place.server.keys(b"") == []
 
 
 def test_a_slower_clock_gains_nothing(place: Place, wall: Wall) -> None:

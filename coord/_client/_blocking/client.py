@@ -38,10 +38,13 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import span
+from coord._core.shared_leases import forget_shared_leases, shared_lease
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._wire.watch import WatchSpec
+from coord.errors import LeaseNotFound, UsageError
 from coord.ops import Get, Order, Target
+from coord.recipes._base.client import client_deadline
 from coord.recipes._blocking._methods import Recipes
 
 if TYPE_CHECKING:
@@ -232,17 +235,36 @@ class Client(ClientBase, Recipes):
         lease: int = 0,
         previous: bool = False,
         keep_lease: bool = False,
+        ttl: Duration | None = None,
         timeout: Timeout = DEFAULT,
     ) -> PutResult:
         """Write one key.
 
+        With `ttl`, the key is deleted after that time, even if the client is gone by then. It never expires early, but
+        may be late by a few seconds plus an eighth of `ttl`. Such keys share leases, so do not revoke or renew them.
+
         Raises:
+            UsageError: If more than one of `lease`, `keep_lease` and `ttl` is given.
             OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
-        return self.write(request, timeout=timeout)
+        if ttl is None:
+            return self.write(request, timeout=timeout)
+        if lease or keep_lease:
+            raise UsageError("pass only one of lease, keep_lease and ttl")
+        return self._write_expiring(request, ttl_seconds(ttl), client_deadline(self, timeout))
+
+    def _write_expiring(self, request: ops.Put, ttl: float, deadline: float | None) -> PutResult:
+        backend = self._backend
+        while True:
+            lease = run_blocking(shared_lease(backend, (request.key,), ttl, deadline))
+            left = None if deadline is None else max(0.0, deadline - backend.now())
+            try:
+                return self.write(request._replace(lease=lease), timeout=left)
+            except LeaseNotFound:
+                forget_shared_leases(backend)
 
     def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
         """Like `put`, but for a request built with `coord.ops`.

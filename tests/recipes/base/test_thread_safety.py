@@ -18,9 +18,8 @@ import coord
 from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache, election
-from coord.recipes import rate_limit as bucket
+from coord.recipes._base import change_log, receipts
 from coord.recipes._base import contended as taking
-from coord.recipes._base import receipts
 from coord.recipes._base import view as live
 from coord.recipes._blocking.election import Election
 from coord.recipes._blocking.locks.rlock import RLock
@@ -135,15 +134,15 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
         assert mails[-1].qsize() == times
 
 
+@pytest.mark.slow
 def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
-    """Regression: two calls got the same number, and one mistook the other's write for its own."""
     limits: list[RateLimit] = []
 
     def make(client: Any) -> Work:
         limits.append(RateLimit(client, "calls", 10, per=1e9))
         return limits[-1].acquire
 
-    for times in at_each_switch_halfway(other, (bucket,), make):
+    for times in at_each_switch_halfway(other, (change_log,), make):
         assert round(limits[-1].available()) == 10 - times
 
 

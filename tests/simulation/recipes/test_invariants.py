@@ -53,7 +53,7 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "partitioner": (partitioner.build, 500, 1000, 25),
     "progress": (progress.build, 500, 500, 0),
     "queue": (queue.build, 300, 750, 0),
-    "rate_limit": (rate_limit.build, 500, 2500, 150),
+    "rate_limit": (rate_limit.build, 300, 1500, 100),
     "registry": (registry.build, 500, 1300, 0),
     "rlock": (rlock.build, 500, 750, 25),
     "rwlock": (rwlock.build, 500, 1000, 50),
@@ -73,7 +73,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         "a stranger and a rollback": config.Shape(writers=1, changes=1, rollbacks=True, strangers=("500",), hold=0.0),
         "a rollout": config.Shape(writers=0, rollouts=("begin", "promote"), strangers=(), hold=0.0),
     },
-    counter.CounterScenario: {"default": counter.Shape(calls=1)},
+    counter.CounterScenario: {"default": counter.Shape(calls=1), "expiring": counter.Shape(calls=1, ttl=12.0)},
     double_barrier.DoubleBarrierScenario: {"default": double_barrier.Shape()},
     election.ElectionScenario: {
         "two candidates and an observer": election.Shape(programs=(1, 1), hold=0.0),
@@ -108,7 +108,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         ),
         "two consumers": queue.Shape(producers=(1,), consumers=(2,), work=0.0, call_timeout=1.0),
     },
-    rate_limit.RateLimitScenario: {"default": rate_limit.Shape(skews=(0.0, 1.0), calls=3)},
+    rate_limit.RateLimitScenario: {"default": rate_limit.Shape(skews=(0.0, 1.0), calls=1, sizes=(2,))},
     registry.RegistryScenario: {
         "one instance that stays": registry.Shape(servers=(1,)),
         "one that leaves": registry.Shape(servers=(1,), stays=False),

@@ -4,7 +4,6 @@ import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
 from tests.e2e.support.actors import Actor
-from tests.support.waiting import until
 
 
 async def count(stage: Stage) -> None:
@@ -39,10 +38,9 @@ class Counter(Story):
         for actor in actors:
             actor.tell("go")
             assert actor.end() == 0, actor.text
-        until(lambda: not cast.keys(f"coord/counters/{cast.name}/by/"), "no receipts")
 
     def holder_killed(self, cast: Cast) -> None:
-        """The increments of a killed process remain, and its receipt expires with its lease."""
+        """The increments of a killed process remain."""
         first, second = self._two_count(cast)
         first.kill()
         self._adds(cast, second, 41)

@@ -5,6 +5,7 @@ from typing import Any
 
 from tests.e2e.matrix.story import Cast, Stage, Story
 from tests.e2e.support.actors import Actor
+from tests.support.waiting import until
 
 RATE = 3
 
@@ -48,7 +49,7 @@ class RateLimit(Story):
             self._gets(actor, "last", False)
             actor.tell("go")
             assert actor.end() == 0, actor.text
-        assert len(cast.keys()) == 1
+        until(lambda: not cast.keys(f"coord/rate-limits/{cast.name}/line/"), "no waiters")
 
     def holder_killed(self, cast: Cast) -> None:
         """The tokens of a killed process are not returned."""

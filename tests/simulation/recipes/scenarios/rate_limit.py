@@ -1,21 +1,18 @@
 """Simulates a rate limit whose clients have skewed and jumping wall clocks.
 
-1. No interval grants more than ``burst + rate * (length + skew)`` tokens, counted from when they were requested.
-2. No caller proceeds before its tokens are available.
-3. A rejected call consumes no tokens, unless a response was lost.
+1. No interval admits more than ``burst + rate * (length + skew)`` tokens. Only calls that lie within it count.
+2. Every caller without a timeout is admitted in the end, and no waiter's key is left.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from coord._core.model import KeyValue, WatchEvent
-from coord.errors import CallTimeout
-from coord.recipes._base.keys import own_range
-from coord.recipes.rate_limit import SECOND, BucketState, Rate, TokenBucket, parse_state
+from coord.errors import CallTimeout, WaitTimeout
+from coord.recipes._base.waiting import AcquireOptions
+from coord.recipes.rate_limit import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -54,36 +51,27 @@ class Shape:
 
 
 class Grant(NamedTuple):
-    """A number of tokens and the time at which they are available."""
+    """The tokens of a call, and when it began and ended."""
 
-    ready: float
+    began: float
+    ended: float
     tokens: int
 
 
-class Asked(TokenBucket):
-    """A bucket that records when it computed each state."""
+class EagerBucket(TokenBucket):
+    """Folds often enough for a short run."""
 
-    now: Callable[[], float]
-    asked: dict[BucketState, float]
-
-    def state_after(self, seen: KeyValue | None, tokens: int, writer: str) -> BucketState:
-        """See `TokenBucket.state_after`."""
-        state = super().state_after(seen, tokens, writer)
-        self.asked.setdefault(state, self.now())
-        return state
+    fold_after = 2
 
 
 class RateLimitScenario(Scenario):
-    """One run. `entered` holds the time at which each call proceeded."""
+    """One run. `entered` holds a `Grant` for each admitted call."""
+
+    settle_seconds = 120.0
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._budget = budget
-        self._grants: list[Grant] = []
-        self._asked: dict[BucketState, float] = {}
-        self._ready: dict[str, float] = {}  # when each call's tokens are available
-        self.world.server.listeners.append(self._hear)
         for skew in shape.skews:
             client = self.world.add_client()
             client.start(self._use(client, skew))
@@ -106,63 +94,32 @@ class RateLimitScenario(Scenario):
 
     async def _use(self, client: SimClient, skew: float) -> None:
         backend, shape = client.backend, self.shape
-        salt = f"{client.index}"
-        bucket = Asked(backend, NAME, shape.rate, lambda: self._wall(client, skew), salt)
-        bucket.now, bucket.asked = self.world.clock.now, self._asked
+        bucket = EagerBucket(backend, NAME, shape.rate, lambda: self._wall(client, skew))
         for number in range(1, shape.calls + 1):
-            deadline = None if shape.call_timeout is None else backend.now() + shape.call_timeout
+            began, tokens = backend.now(), shape.sizes[number % len(shape.sizes)]
+            deadline = None if shape.call_timeout is None else began + shape.call_timeout
             try:
-                taken = await bucket.take(self._size(number), deadline)
-            except CallTimeout:
+                await bucket.acquire(tokens, AcquireOptions(10.0, deadline))
+            except (CallTimeout, WaitTimeout):
                 self.timeouts += 1
-                continue
-            if taken.granted:
-                await backend.sleep(until=taken.ready)
-                self._passes(f"{salt}-{number}")
             else:
-                self.timeouts += 1
-                if f"{salt}-{number}" in self._ready and not self._lost_any:
-                    raise Violation("a rejected call consumed tokens")
+                self.entered.append(Grant(began, backend.now(), tokens))
             await backend.sleep(until=backend.now() + shape.rest)
 
     @property
-    def _lost_any(self) -> bool:
-        """Whether a response may have been lost."""
-        return self.world.budget < self._budget or self.world.interfere is not None
-
-    def _size(self, number: int) -> int:
-        return self.shape.sizes[number % len(self.shape.sizes)]
-
-    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
-        for event in events:
-            if event.item.key != own_range(b"rate-limits", NAME):
-                continue
-            state, room = parse_state(event.item), self.shape.rate.fill_time
-            if state.writer in self._ready and not self._lost_any:
-                raise Violation(f"the call {state.writer} took twice")
-            wait = max(0, state.full_at - state.clock - room) / SECOND
-            tokens = self._size(int(state.writer.partition("-")[2]))
-            self._ready[state.writer] = self._asked[state] + wait
-            self._grants.append(Grant(self._ready[state.writer], tokens))
-
-    def _passes(self, call: str) -> None:
-        now = self.world.clock.now()
-        ready = self._ready.get(call)
-        if ready is None:
-            raise Violation(f"the call {call} passed without tokens")
-        if now < ready - EDGE:
-            raise Violation(f"the call {call} passed at {now}, and its tokens are there at {ready}")
-        self.entered.append(now)
+    def left_behind(self) -> list[bytes]:
+        """Return the keys of waiters."""
+        return self.world.server.keys(b"coord/rate-limits/N/")
 
     def finish(self) -> None:
-        """Check that no interval granted too many tokens."""
-        grants, rate = sorted(self._grants), self.shape.rate
-        for first in range(len(grants)):
+        """Check that no interval admitted too many tokens."""
+        rate, skew = self.shape.rate, self.skew
+        for start in {grant.began for grant in self.entered}:
             tokens = 0
-            for last in range(first, len(grants)):
-                tokens += grants[last].tokens
-                length = grants[last].ready - grants[first].ready + self.skew + EDGE
-                if tokens > rate.burst + rate.per_second * length:
+            for grant in self.entered:  # in the order in which they ended
+                tokens += grant.tokens * (grant.began >= start)
+                length = grant.ended - start + skew + EDGE
+                if tokens and tokens > rate.burst + rate.per_second * length:
                     raise Violation(f"{tokens} tokens in {length} s")
 
 

@@ -1,0 +1,31 @@
+"""State that all recipe objects of one client share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Generic, TypeVar
+from weakref import WeakKeyDictionary
+
+from coord._core.backend import Backend
+
+T = TypeVar("T")
+
+
+class BackendLocal(Generic[T]):
+    """One value for each backend, as `threading.local` has one for each thread. A forked child gets new values.
+
+    Args:
+        make: Creates a value. It must not reference the backend, or neither could be garbage-collected.
+    """
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+        self._values: WeakKeyDictionary[Backend, tuple[tuple[int, float], T]] = WeakKeyDictionary()
+
+    def of(self, backend: Backend) -> T:
+        """Return the backend's value. It is replaced when the cluster has lost its data."""
+        epoch, found = (os.getpid(), backend.history_lost_at), self._values.get(backend)
+        if found is None or found[0] != epoch:
+            found = self._values[backend] = (epoch, self._make())
+        return found[1]

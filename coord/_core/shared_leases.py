@@ -1,0 +1,67 @@
+"""Leases for keys that expire.
+
+A lease for each key would double the number of requests and burden the server. Expiry times are therefore rounded up,
+and keys that expire together share a lease. These leases are never renewed or revoked, so they outlive their client.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+from coord._core.backend import Backend
+from coord._core.backend_local import BackendLocal
+from coord._core.model import LONGEST_TTL
+
+MAX_KEYS: Final = 500
+"""With authentication, etcd checks every key of a lease on each put, which takes 48 ms for 20,000 keys."""
+
+MARGIN_SECONDS: Final = 1.0  # covers the time until the key is written
+MIN_STEP_SECONDS: Final = 2.0
+STEPS_PER_TTL: Final = 8
+GRANT_WAIT_SECONDS: Final = 1.0  # how long callers rely on a grant that another caller has requested
+GRANT_POLL_SECONDS: Final = 0.002
+
+
+@dataclass(slots=True)
+class _Lease:
+    requested_at: float
+    id: int = 0  # 0 until it has been granted
+    keys: set[int] = field(default_factory=set)  # hashes, because keys may be long
+
+
+_leases: Final = BackendLocal(dict[float, _Lease])  # by expiry time
+
+
+async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, deadline: float | None) -> int:
+    """Return a lease for `keys` that lasts at least `ttl` seconds, or 0 if no lease can last that long.
+
+    Raises:
+        CoordError: As in `Backend.grant`.
+    """
+    step = 2.0 ** math.floor(math.log2(max(MIN_STEP_SECONDS, ttl / STEPS_PER_TTL)))
+    if ttl + MARGIN_SECONDS + step > LONGEST_TTL:
+        return 0
+    leases = _leases.of(backend)
+    while True:
+        now = backend.now()
+        expiry = math.ceil((now + ttl + MARGIN_SECONDS) / step) * step
+        lease = leases.get(expiry)
+        if lease is not None and lease.id:
+            lease.keys.update(map(hash, keys))  # before the check, so that threads cannot exceed the limit together
+            if len(lease.keys) <= MAX_KEYS:
+                return lease.id
+        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf):
+            await backend.sleep(until=now + GRANT_POLL_SECONDS)
+            continue
+        lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
+        for past in [each for each in leases.copy() if each < now]:
+            leases.pop(past, None)
+        lease.id = await backend.grant(expiry - now, deadline=deadline)
+        return lease.id
+
+
+def forget_shared_leases(backend: Backend) -> None:
+    """Stop using the current leases, because the server has reported one of them as missing."""
+    _leases.of(backend).clear()

@@ -1,0 +1,451 @@
+"""A shared value that any number of clients can update with one request each. Counters and rate limits build on it.
+
+Compare-and-swap collapses under contention, because all but one of the competing writes fail. Instead, a client
+*appends* its change as a key next to the *base* value, and reads both in the same transaction. Replaying the changes in
+revision order gives every client the same result, including whether a change was rejected. Now and then, a client
+*folds* the changes into the base. A client that seems to be alone *swaps* the base, and appends only if that fails.
+
+**Exactly once.** Every write compares and increments a receipt, so only one copy of a request is executed. After a lost
+response, the keys at the receipt's revision show what that copy did.
+
+**Expiry.** The keys of a value are on different leases and disappear one by one, but a partial log would give a wrong
+result. The base therefore stores a `Period`, which all keys outlast and after which none of them counts. The server
+accepts an appended change only during that period, and only a swap, which deletes all changes, starts a new one.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from operator import attrgetter
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+
+from coord._core.backend import Backend, Session
+from coord._core.backend_local import BackendLocal
+from coord._core.model import KeyValue, RangeResult, TxnResult
+from coord._core.shared_leases import forget_shared_leases, shared_lease
+from coord.errors import CoordError, LeaseNotFound, OutcomeUnknown, UsageError
+from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing, unchanged
+from coord.recipes._base.keys import ROOT, own_range
+from coord.recipes._base.receipts import Receipt
+from coord.recipes._base.retry import Retrier, back_off
+from coord.recipes._base.wait_queue import PlaceLost, with_session
+from coord.recipes._base.waiting import AcquireOptions
+
+S = TypeVar("S")
+
+SECOND: Final = 1_000_000
+"""Stored times are whole microseconds."""
+
+RECEIPT_TTL: Final = 10.0
+RECEIPT_IDLE_SECONDS: Final = 5.0
+CACHED_NAMES: Final = 1024
+
+FOLD_AGAIN_EVERY: Final = 64  # changes; in case the caller whose turn it was has failed
+FOLD_SECONDS: Final = 1.0
+# etcd allows 128 operations in a transaction and a nested one combined.
+FOLD_BATCH: Final = 100
+FOLD_MAX: Final = 2500
+
+
+class Period(NamedTuple):
+    """The lifetime of a base and its changes.
+
+    Attributes:
+        linger: How long after the end the value still counts.
+        end: The Unix time until which changes may be appended.
+    """
+
+    linger: int
+    end: int
+
+    def encode(self) -> bytes:
+        """Return the start of the base's value. The width is fixed, so that the server can compare it."""
+        return b"@%018d:%018d " % self
+
+
+class Snapshot(NamedTuple, Generic[S]):
+    """The stored keys at one revision, and the state that they add up to.
+
+    Attributes:
+        revision: The snapshot includes all changes up to this revision.
+        read_at: When the snapshot was taken, by the backend's clock.
+        base: The base key, if it exists.
+        period: None if the value does not expire.
+        changes: The appended changes, oldest first.
+        previous: The state before the last of the changes.
+        state: The state after all changes, or None if there is no base.
+        alone: Whether no other caller seems to be writing.
+    """
+
+    revision: int = 0
+    read_at: float = -math.inf
+    base: KeyValue | None = None
+    period: Period | None = None
+    changes: Sequence[KeyValue] = ()
+    previous: S | None = None
+    state: S | None = None
+    alone: bool = True
+
+    def state_at(self, now: int) -> S | None:
+        """Return the state, or None if it has expired."""
+        return None if self.period is not None and now >= self.period.end + self.period.linger else self.state
+
+
+class Outcome(NamedTuple, Generic[S]):
+    """The state that an update found, None if there was none, and the state it produced, None if it was rejected."""
+
+    before: S | None
+    after: S | None
+
+
+class _Attempt(NamedTuple, Generic[S]):
+    """One write: `outcome` applies if the keys are still as `seen`. Otherwise `change` is appended, if there is one."""
+
+    seen: Snapshot[S]
+    now: int
+    period: Period | None
+    outcome: Outcome[S]
+    change: bytes | None
+
+
+@dataclass(slots=True)
+class _Cached:
+    snapshot: Snapshot[Any]  # may be stale; every swap compares its revision
+
+
+class _ClientState:
+    """Shared by all objects of a client, because an object with a per-user name is often used only once."""
+
+    def __init__(self) -> None:
+        self.cached: Callable[[bytes], _Cached] = lru_cache(CACHED_NAMES)(lambda _key: _Cached(Snapshot()))
+        self.receipts: dict[bytes, list[Receipt]] = {}  # idle ones, by recipe
+
+
+_clients: Final = BackendLocal(_ClientState)
+_by_revision: Final = attrgetter("mod_revision")
+
+
+class ChangeLog(ABC, Generic[S]):
+    """The stored state of one name. Subclasses define the state and its changes. Thread-safe.
+
+    Args:
+        backend: Sends the requests.
+        recipe: The recipe's segment of the keys.
+        name: The name of the value.
+        wall_clock: Returns the Unix time.
+    """
+
+    fold_after: ClassVar[int] = 8
+    """The caller that appends this many changes after the base was written folds them."""
+
+    def __init__(self, backend: Backend, recipe: bytes, name: bytes, wall_clock: Callable[[], float]) -> None:
+        self._backend = backend
+        self._recipe = recipe
+        self._wall_clock = wall_clock
+        self._key = own_range(recipe, name)
+        # No quoted name contains these characters or sorts before them, so one range covers the base and its changes.
+        self._changes, self._end = self._key + b"#", self._key + b"$"
+        self._read_all = Get(self._key, self._end)
+
+    @abstractmethod
+    def _parse(self, value: bytes) -> S:
+        """Parse a state, or raise `ValueError`."""
+
+    @abstractmethod
+    def _encode(self, state: S) -> bytes:
+        """Encode a state."""
+
+    @abstractmethod
+    def _replay(self, state: S, change: bytes) -> S | None:
+        """Apply a change, or return None to reject it. The result must depend only on the arguments."""
+
+    @abstractmethod
+    def _period(self, current: Period | None, now: int) -> Period | None:
+        """Return the period for a write at `now`, given the stored one if it has not expired."""
+
+    def _corrected(self, state: S, now: int) -> S:
+        """Return the state to start from. If it differs, it is stored by a swap, because a change may arrive late."""
+        return state
+
+    def now(self) -> int:
+        """Return the Unix time in microseconds."""
+        return int(self._wall_clock() * SECOND)
+
+    @property
+    def cached(self) -> Snapshot[S]:
+        """The client's latest snapshot."""
+        return _clients.of(self._backend).cached(self._key).snapshot
+
+    async def read(self, deadline: float | None) -> Snapshot[S]:
+        """Return a current snapshot."""
+        return self._remember(self._snapshot(await self._backend.range(self._read_all, deadline=deadline)))
+
+    async def clear(self, deadline: float | None) -> None:
+        """Delete the base and its changes."""
+        result = await self._backend.txn(Txn(then=(Delete(self._key, self._end),)), deadline=deadline)
+        self._remember(Snapshot(result.header.revision))
+
+    async def update(
+        self,
+        compute: Callable[[S | None, int], S | None],
+        describe: Callable[[int], bytes] | None,
+        deadline: float | None,
+        *,
+        trust_seconds: float = 0.0,
+    ) -> Outcome[S]:
+        """Update the state exactly once.
+
+        Args:
+            compute: Takes the state and the time, and returns the new state, or None to reject the update. It may be
+                called several times, and may raise.
+            describe: Takes the time, and returns the same update as a change. Without it, only swaps are attempted.
+            deadline: When to give up.
+            trust_seconds: How old a snapshot may be to reject the update without a request.
+
+        Raises:
+            CallTimeout: If the deadline passes. The state was not changed.
+            OutcomeUnknown: If the state may have been changed.
+        """
+        seen, conflicts = self.cached, 0
+        fresh = self._backend.now() - seen.read_at < trust_seconds
+        while True:
+            now = self.now()
+            stored = seen.state_at(now)
+            before, current = (None, None) if stored is None else (self._corrected(stored, now), seen.period)
+            try:
+                after = compute(before, now)
+            except Exception:
+                if fresh:
+                    raise
+                after = None
+            period = self._period(current, now)
+            # Even a rejected update has to prolong a state that would expire while it still limits this caller.
+            rewrite = before != stored or bool(current and period and period.linger > current.linger)
+            if after is not None or (fresh and rewrite):
+                change = None if describe is None or rewrite else describe(now)
+                seen, outcome = await self._write(_Attempt(seen, now, period, Outcome(before, after), change), deadline)
+                if outcome is not None:
+                    return outcome
+                conflicts += 1
+                await back_off(self._backend, conflicts, b"%d" % now)
+            elif fresh:
+                return Outcome(before, None)
+            else:
+                seen = await Retrier(self._backend, deadline).repeat(self.read)
+            fresh = True
+
+    # --- writing
+
+    async def _write(self, attempt: _Attempt[S], deadline: float | None) -> tuple[Snapshot[S], Outcome[S] | None]:
+        """Return a new snapshot, and the outcome unless the attempt had no effect."""
+        options = AcquireOptions(RECEIPT_TTL, deadline)
+        seen = await with_session(self._backend, options, lambda session: self._commit(attempt, session, deadline))
+        self._remember(seen)
+        if seen.base is not None and seen.base.mod_revision == seen.revision:
+            return seen, attempt.outcome
+        if seen.previous is None or seen.changes[-1].mod_revision != seen.revision:
+            return seen, None
+        await self._fold_if_due(seen)
+        return seen, Outcome(seen.previous, self._replay(seen.previous, seen.changes[-1].value))
+
+    async def _commit(self, attempt: _Attempt[S], session: Session, deadline: float | None) -> Snapshot[S]:
+        """Send an attempt, and return the snapshot at the revision at which it was executed."""
+        backend, retrier = self._backend, Retrier(self._backend, deadline, session)
+        idle = _clients.of(backend).receipts.setdefault(self._recipe, [])
+        receipt = _pop_receipt(backend, idle, session) or await self._new_receipt(session, retrier)
+        try:
+            seen = await self._send(attempt, receipt, retrier)
+        except BaseException:
+            await backend.withdraw(receipt.ticket)  # invalidates any request that is still in flight
+            raise
+        receipt.confirm()
+        backend.limit(receipt.ticket, backend.now() + RECEIPT_IDLE_SECONDS, _ignore)
+        idle.append(receipt)
+        return seen
+
+    async def _new_receipt(self, session: Session, retrier: Retrier) -> Receipt:
+        ticket = self._backend.ticket(session, ROOT + self._recipe + b"/!receipts")
+        receipt = Receipt(ticket, b"0")
+        self._backend.hold(ticket, receipt)
+        try:
+            await retrier.claim(ticket, Txn((missing(ticket.key),), (Put(ticket.key, receipt.stored, session.lease),)))
+        except BaseException:
+            await self._backend.withdraw(ticket)
+            raise
+        return receipt
+
+    async def _send(self, attempt: _Attempt[S], receipt: Receipt, retrier: Retrier) -> Snapshot[S]:
+        seen, period = attempt.seen, attempt.period
+        key, lease = self._unused_key(seen, receipt), 0
+        if period is not None:
+            ttl = (period.end + period.linger - attempt.now) / SECOND
+            lease = await shared_lease(self._backend, (self._key, key), ttl, retrier.deadline)
+        count = receipt.increment()
+        append = self._append(attempt, key, lease)
+        then = (self._read_all, count) if append is None else (append, self._read_all, count)
+        request = Txn((receipt.unchanged,), then, (Get(count.key),))
+        base = self._base(attempt, lease)
+        if base is not None:
+            writes = (base, count, Delete(self._changes, self._end)) if seen.changes else (base, count)
+            request = Txn((*request.compares, *self._unchanged(attempt)), writes, (request,))
+        response = await self._resolve(request, retrier)
+        revision = response.header.revision
+        if base is not None:
+            if response.succeeded:
+                written = KeyValue(base.key, base.value, mod_revision=revision)
+                return Snapshot(revision, self._backend.now(), written, period, state=_stored(attempt.outcome))
+            response = _nested(response)
+        if not response.succeeded:
+            return await self._recover(receipt, response.range(0).first, retrier)
+        return self._snapshot(response.range(-2), revision, seen)
+
+    async def _resolve(self, request: Txn, retrier: Retrier) -> TxnResult:
+        try:
+            return (await retrier.resolve(request))[0]
+        except LeaseNotFound as error:
+            forget_shared_leases(self._backend)
+            if retrier.in_doubt:
+                raise OutcomeUnknown("the lease expired; the update may or may not have been applied") from error
+            raise PlaceLost from error
+
+    async def _recover(self, receipt: Receipt, found: KeyValue | None, retrier: Retrier) -> Snapshot[S]:
+        """Return the snapshot at the revision at which an earlier copy of the request was executed."""
+        if found is None or not receipt.shows_applied(found):
+            if retrier.in_doubt:
+                raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
+            raise PlaceLost
+        try:
+            keys = await retrier.read(self._read_all._replace(revision=found.mod_revision))
+        except CoordError as error:
+            raise OutcomeUnknown("the response was lost; the update may or may not have been applied") from error
+        return self._snapshot(keys, found.mod_revision)
+
+    def _base(self, attempt: _Attempt[S], lease: int) -> Put | None:
+        """Return the write of a swap, or None if it is better to append."""
+        seen, period = attempt.seen, attempt.period
+        continues = seen.base is not None and period == seen.period
+        if continues and not seen.alone and attempt.change is not None:
+            return None
+        value = self._stamped(period, _stored(attempt.outcome))
+        return Put(self._key, value, ignore_lease=True) if continues and lease else Put(self._key, value, lease)
+
+    def _unchanged(self, attempt: _Attempt[S]) -> tuple[Compare, ...]:
+        """Return the conditions of a swap."""
+        limit = attempt.seen.revision + 1
+        if attempt.outcome.before is None:  # it does not matter whether expired keys have been deleted yet
+            return (Compare(self._key, Attribute.MOD, Relation.LESS, limit, self._end),)
+        no_new_changes = Compare(self._changes, Attribute.MOD, Relation.LESS, limit, self._end)
+        return unchanged(self._key, attempt.seen.base), no_new_changes
+
+    def _append(self, attempt: _Attempt[S], key: bytes, lease: int) -> Txn | None:
+        """Return the transaction that appends the change, if the stored period is open and `lease` outlasts it."""
+        if attempt.change is None:
+            return None
+        conditions = [missing(key)]
+        if attempt.period is None:
+            conditions.append(Compare(self._key, Attribute.VALUE, Relation.LESS, b"@"))
+        else:
+            linger, end = attempt.period
+            for relation, instant in ((Relation.GREATER, attempt.now), (Relation.LESS, end)):
+                conditions.append(Compare(self._key, Attribute.VALUE, relation, Period(linger, instant + 1).encode()))
+        return Txn(tuple(conditions), (Put(key, attempt.change, lease),))
+
+    def _unused_key(self, seen: Snapshot[S], receipt: Receipt) -> bytes:
+        """Return a key for a change. Keys are reused, because etcd visits deleted ones until it is compacted."""
+        prefix = self._changes + receipt.ticket.key.rpartition(b"/")[2]
+        pending = {item.key for item in seen.changes}
+        return next(key for slot in itertools.count() if (key := b"%s-%x" % (prefix, slot)) not in pending)
+
+    async def _fold_if_due(self, seen: Snapshot[S]) -> None:
+        """Fold the changes if it is the turn of the caller that appended the last one."""
+        assert seen.base is not None
+        since = seen.base.mod_revision
+        if sum([item.mod_revision > since for item in seen.changes]) % FOLD_AGAIN_EVERY != self.fold_after:
+            return
+        if len(seen.changes) > FOLD_MAX:
+            oldest = seen.changes[:FOLD_MAX]
+            seen = self._snapshot_of([seen.base, *oldest], oldest[-1].mod_revision, alone=False)
+        assert seen.state is not None
+        value = self._stamped(seen.period, seen.state)
+        with suppress(CoordError):  # the caller's update has been applied, and a later caller folds instead
+            deadline = self._backend.now() + FOLD_SECONDS
+            if result := await self._backend.txn(self._fold_request(seen, value), deadline=deadline):
+                written = KeyValue(self._key, value, mod_revision=result.header.revision)
+                self._remember(seen._replace(base=written, changes=()))
+
+    def _fold_request(self, seen: Snapshot[S], value: bytes) -> Txn:
+        """The base keeps its period and its lease, because later changes may be pending."""
+        deletes = tuple([Delete(item.key) for item in seen.changes])
+        batches = [Txn(then=deletes[at : at + FOLD_BATCH]) for at in range(0, len(deletes), FOLD_BATCH)]
+        return Txn((unchanged(self._key, seen.base),), (Put(self._key, value, ignore_lease=True), *batches))
+
+    # --- reading
+
+    def _snapshot(self, keys: RangeResult, revision: int = 0, last: Snapshot[S] | None = None) -> Snapshot[S]:
+        """Replay the keys at `revision`. After a write, `last` is the snapshot that it was based on."""
+        alone = last is None or all(not last.revision < item.mod_revision < revision for item in keys.items)
+        return self._snapshot_of(keys.items, revision or keys.header.revision, alone=alone)
+
+    def _snapshot_of(self, items: Sequence[KeyValue], revision: int, *, alone: bool = True) -> Snapshot[S]:
+        if not items or items[0].key != self._key:  # changes without a base have expired
+            return Snapshot(revision, self._backend.now(), changes=items)
+        item = base = items[0]
+        changes, replay = sorted(items[1:], key=_by_revision), self._replay
+        try:
+            period, value = _split_period(base.value)
+            previous, state = None, self._parse(value)
+            for item in changes:
+                previous, after = state, replay(state, item.value)
+                state = state if after is None else after
+        except ValueError as error:
+            raise UsageError(f"{item.name!r} holds an invalid value: {item.value[:80]!r}") from error
+        return Snapshot(revision, self._backend.now(), base, period, changes, previous, state, alone)
+
+    def _stamped(self, period: Period | None, state: S) -> bytes:
+        return self._encode(state) if period is None else period.encode() + self._encode(state)
+
+    def _remember(self, snapshot: Snapshot[S]) -> Snapshot[S]:
+        cached = _clients.of(self._backend).cached(self._key)
+        if snapshot.revision >= cached.snapshot.revision:
+            cached.snapshot = snapshot
+        return snapshot
+
+
+def _split_period(value: bytes) -> tuple[Period | None, bytes]:
+    if not value.startswith(b"@"):
+        return None, value
+    period, _, state = value[1:].partition(b" ")
+    linger, end = period.split(b":")
+    return Period(int(linger), int(end)), state
+
+
+def _stored(outcome: Outcome[S]) -> S:
+    state = outcome.before if outcome.after is None else outcome.after
+    assert state is not None
+    return state
+
+
+def _nested(response: TxnResult) -> TxnResult:
+    inner = response.results[0]
+    assert isinstance(inner, TxnResult)
+    return inner
+
+
+def _pop_receipt(backend: Backend, idle: list[Receipt], session: Session) -> Receipt | None:
+    """Return an idle receipt that is still valid."""
+    with suppress(IndexError):  # not `while idle`: another thread may pop the last one after the check
+        while True:
+            receipt = idle.pop()
+            if receipt.ticket.session is session and backend.limit(receipt.ticket, math.inf, _ignore):
+                return receipt
+    return None
+
+
+def _ignore() -> None:
+    pass

@@ -1,0 +1,39 @@
+"""Keys with a TTL share leases, on every server."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+import coord
+from coord._core.shared_leases import MAX_KEYS
+from coord.errors import UsageError
+from tests.support.servers import ServerProcess
+
+
+def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
+    server: ServerProcess, prefix: bytes, client: coord.Client
+) -> None:
+    with coord.connect(server.endpoint, namespace=prefix) as gone:
+        for number in range(MAX_KEYS + 10):
+            gone.put(f"key/{number}", ttl="10m")
+        with pytest.raises(UsageError, match="only one of"):
+            gone.put("key", ttl=1, keep_lease=True)
+    leases = Counter(item.lease for item in client.scan("key/"))
+    assert leases.total() == MAX_KEYS + 10
+    assert 2 <= len(leases) <= 3
+    for lease, keys in leases.items():
+        assert keys <= MAX_KEYS
+        assert 600 < client.lease.time_to_live(lease).granted <= 680
+        client.lease.revoke(lease)
+
+
+def test_a_revoked_lease_is_replaced(client: coord.Client) -> None:
+    client.put("key", ttl="1h")
+    client.counter("logins", ttl="1d").add()
+    for item in list(client.scan("")):
+        if b"!receipts" not in item.key:
+            client.lease.revoke(item.lease)
+    client.put("key", ttl="1h")
+    assert client.counter("other", ttl="1d").add() == 1
