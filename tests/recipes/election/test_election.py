@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 from typing import Any
@@ -304,3 +305,12 @@ def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client.failures.append(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
         Election(client, "cron").leader_only(led.append).start()
+
+
+def test_leadership_lasts_if_the_result_of_campaign_is_discarded() -> None:
+    place = Place()
+    client = place.client()
+    key = Election(client, "cron").campaign("me").key
+    gc.collect()
+    client.keep()
+    assert list(place.server.keys(b"cron/")) == [key]
