@@ -181,6 +181,10 @@ class LeadershipBase(GuardBase):
         if self._suspended:
             raise NotOwner(f"leadership of {self.name!r} is being transferred", name=self.name)
 
+    def _key_missing(self) -> None:
+        if not self._suspended:
+            super()._key_missing()
+
     async def _withdraw(self) -> bool:
         found = await super()._withdraw()
         return found or self._suspended  # If the key is missing during a transfer, the transfer has deleted it.

@@ -211,6 +211,14 @@ class BackendBase(Backend):
         """See `Backend.hold`."""
         ticket.ledger.hold(ticket, guard)
 
+    def verify(self, ticket: Any, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
+        """See `Backend.verify`."""
+        return self._keeper.keeper.key_checker.add(ticket, fence, on_missing)
+
+    def unverify(self, ticket: Any) -> None:
+        """See `Backend.unverify`."""
+        ticket.verified = False
+
     def limit(self, ticket: Any, until: float, over: Callable[[], None]) -> bool:
         """See `Backend.limit`."""
         return bool(ticket.ledger.limit(ticket, until, over))

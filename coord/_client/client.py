@@ -431,7 +431,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
         backend = self._backend
         seconds = timeout_seconds(timeout, self._timeout)
         deadline = None if seconds is None else backend.now() + seconds
-        return Session(await run_async(backend.session(ttl_seconds(ttl), deadline=deadline)))
+        session = await run_async(backend.session(ttl_seconds(ttl), deadline=deadline))
+        session.pinned = True
+        return Session(session)
 
     @property
     def _backend(self) -> AsyncBackend:

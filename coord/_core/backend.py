@@ -302,6 +302,20 @@ class Backend(Protocol):
         """Transfer the ticket from the current call to `guard`. It is released when the guard is garbage-collected."""
         ...
 
+    def verify(self, ticket: Ticket, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
+        """Check after each renewal and reconnect that a held ticket's key exists and has the create revision `fence`.
+
+        If it does not, the keeper calls `on_missing` on its own thread, so `on_missing` must not block.
+
+        Returns:
+            A function that stops the checks.
+        """
+        ...
+
+    def unverify(self, ticket: Ticket) -> None:
+        """Stop all checks of a ticket's key, before deleting it in a transaction. `withdraw` does not need this."""
+        ...
+
     def limit(self, ticket: Ticket, until: float, over: Callable[[], None]) -> bool:
         """Release a guard's ticket at `until`, unless the guard releases it first.
 

@@ -17,7 +17,7 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
@@ -89,8 +89,11 @@ class GuardBase(Checked):
         # A strong reference from the session would keep the lock of an interrupted call held forever.
         reference: weakref.ref[GuardBase] = weakref.ref(self, partial(_dropped, cleanups, type(self), name, session))
         _live[self._serial] = reference
-        self._unsubscribe = session.on_lost(partial(notify_loss, reference))
+        removers = [session.on_lost(partial(notify_loss, reference))]
+        self._unsubscribe = partial(_call_all, removers)
         cleanups.append(self._unsubscribe)
+        for each in self._places():
+            removers.append(backend.verify(each.ticket, each.fence, partial(_notify_missing, weakref.ref(self))))
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.name!r} {self.state.name} fence={self.fence} left={self.remaining():.1f}s>"
@@ -168,6 +171,10 @@ class GuardBase(Checked):
             raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
         return left
 
+    def _places(self) -> Iterable[Ownership]:
+        """Return the keys that this guard owns."""
+        return (self._ownership,)
+
     def _retain(self, owner: object) -> None:
         """Keep `owner`, which refers to this guard and its client, alive until the guard is released or lost."""
         _retained[self._serial] = owner
@@ -209,6 +216,10 @@ class GuardBase(Checked):
             self._loss_cause = self.cause or "revoked"
             self._notify_loss()
             self._unsubscribe()
+
+    def _key_missing(self) -> None:
+        """Handle a periodic check that did not find the key. This runs in the keepalive thread and must not block."""
+        self._mark_lost()
 
     def _notify_loss(self) -> None:
         """Notify the holder of the loss, once. This may run in the keepalive thread, so it must not block."""
@@ -277,6 +288,11 @@ class GuardBase(Checked):
         await self._release()
 
 
+def _call_all(functions: list[Callable[[], None]]) -> None:
+    for function in functions:
+        function()
+
+
 def _forget(serial: int) -> None:
     _retained.pop(serial, None)
     _live.pop(serial, None)
@@ -291,8 +307,7 @@ def _dropped(
     """
     if sys.is_finalizing():  # the tables are being torn down
         return
-    for cleanup in cleanups:
-        cleanup()
+    _call_all(cleanups)
     if session.state is LeaseState.HELD:
         # Python hides ResourceWarning by default, and the application may believe that it still holds the lock.
         warnings.warn(f"{guard._kind} {name!r} is released, because {guard._why_dropped}", RuntimeWarning, stacklevel=2)
@@ -309,6 +324,11 @@ def notify_loss(reference: weakref.ref[GuardBase]) -> None:
     """Notify the holder of a guard that it was lost, if the guard still exists."""
     if (guard := reference()) is not None:
         guard._notify_loss()
+
+
+def _notify_missing(reference: weakref.ref[GuardBase]) -> None:
+    if (guard := reference()) is not None:
+        guard._key_missing()
 
 
 class AsyncGuardEvent(Checked):

@@ -6,7 +6,7 @@ out or fails releases the locks that it has already acquired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -98,6 +98,9 @@ class MultiGuardBase(GuardBase):
     def proof(self) -> tuple[Compare, ...]:
         """Transaction conditions that are true only while this guard holds all of its locks."""
         return proof_of(self._won)
+
+    def _places(self) -> Iterable[Ownership]:
+        return self._won.values()
 
     async def _withdraw(self) -> bool:
         return await self._backend.withdraw(*(each.ticket for each in reversed(list(self._won.values()))))

@@ -131,6 +131,11 @@ class ReentrantBase(GuardBase):
         for guard in self._hold.end():
             GuardBase._mark_lost(guard)
 
+    def _key_missing(self) -> None:
+        # Every guard of the owner gets this call, so the keepalive thread does not need the mutex.
+        self._hold.gone = True
+        super()._mark_lost()
+
     async def _withdraw(self) -> bool:
         # A forked child has nothing to release, and the inherited mutex may be held by a thread that no longer exists.
         if self._ownership.ticket.session.cause != "forked" and self._hold.leave(self):

@@ -58,6 +58,7 @@ class Claim:
             (Get(keys.job_key(self.entry.job), keys_only=True),),
         )
         sent = self.backend.now()
+        self.backend.unverify(ticket)
         try:
             result, repeated = await Retrier(self.backend, deadline, ticket.session).resolve(request)
         except LeaseLost:

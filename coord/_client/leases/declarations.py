@@ -21,7 +21,7 @@ from functools import partial
 from coord._client.leases.renewal import LeaseSession
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord._core.error_groups import TRANSIENT
-from coord._core.model import LeaseState, TxnResult
+from coord._core.model import KeyValue, LeaseState, TxnResult
 from coord._core.waiting import Listeners
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
@@ -72,6 +72,7 @@ class Declaration:
     Attributes:
         admitted: Whether the keeper has checked for other declarations of the same key.
         session: The session whose lease the key is or will be attached to.
+        revision: Upper bound on the revisions of our acknowledged puts.
         last_error: The error of the last request, reported if a caller times out.
         shutdown_farewell: The final value to write if the key is still kept when the keeper is closed.
     """
@@ -100,7 +101,7 @@ class Declaration:
         self._next_request = -math.inf
         self._in_flight = False  # one request at a time, since reordering could leave the older value
         self._late_until = -math.inf  # until then, a put that got no response may still reach the server
-        self._revision = 0  # upper bound on the revisions of our acknowledged puts
+        self.revision = 0
         self._withdrawals: list[bytes | None] = []  # the final value of each call to `withdraw`; the first one counts
         self._farewell_settled = False
         self._successor: Declaration | None = None  # redeclares the same key and waits for this one
@@ -213,6 +214,20 @@ class Declaration:
             and (self.session is None or self.session.state is LeaseState.LOST)
         )
 
+    @property
+    def settled(self) -> bool:
+        """Whether the key should exist, and no request is changing it."""
+        return self.stage is Stage.KEPT and self._stored is not None and not self._in_flight
+
+    def key_read(self, revision: int, found: KeyValue | None) -> None:
+        """Write the key again if a read that was sent after the put at `revision` did not find it.
+
+        A key with another value or lease is left alone. Otherwise two processes would keep overwriting each other.
+        """
+        if found is None and self.settled and self.revision == revision:
+            self._stored = None
+            self._missing_logged = True
+
     def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
         self.session = session
@@ -262,7 +277,7 @@ class Declaration:
         # key under the same lease before an abandoned deletion arrives, in which case the key has a later revision.
         ours = (
             Compare(self.key, Attribute.LEASE, Relation.EQUAL, session.lease),
-            Compare(self.key, Attribute.MOD, Relation.LESS, self._revision + 1),
+            Compare(self.key, Attribute.MOD, Relation.LESS, self.revision + 1),
         )
         handle: Callable[..., None]
         if self.stage is Stage.KEPT:
@@ -302,7 +317,7 @@ class Declaration:
             # It may still arrive after later requests.
             self._late_until = max(self._late_until, request.deadline + SERVER_REQUEST_TIMEOUT)
         if isinstance(result, TxnResult):
-            self._revision = max(self._revision, result.header.revision)
+            self.revision = max(self.revision, result.header.revision)
         if self.stage is not Stage.KEPT or session is not self.session:
             return
         if error is None:
@@ -332,7 +347,7 @@ class Declaration:
         self.last_error = error
         if isinstance(error, (LeaseNotFound, *TRANSIENT)):
             return
-        if self._revision and not self._missing_logged:
+        if self.revision and not self._missing_logged:
             self._missing_logged = True
             logger.warning("the key %r is missing from the store: %s", self.key, error)
         self._notify()
@@ -347,7 +362,7 @@ class Declaration:
             self._next_request = now + self._backoff.next()
             return
         if isinstance(result, TxnResult) and result.succeeded:
-            self._revision = max(self._revision, result.header.revision)
+            self.revision = max(self.revision, result.header.revision)
         self._farewell_settled = True
         self._adopt_late_put(result)
 
@@ -367,7 +382,7 @@ class Declaration:
         found = result.range(0).first if isinstance(result, TxnResult) and not result.succeeded else None
         if found is None or self.session is None or found.lease != self.session.lease:
             return False
-        self._revision = max(self._revision, found.mod_revision)
+        self.revision = max(self.revision, found.mod_revision)
         self._farewell_settled = found.value == self._withdrawals[0]  # otherwise the put overwrote the final value
         return True
 

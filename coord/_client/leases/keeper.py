@@ -1,7 +1,7 @@
 """The keeper renews a client's leases, maintains its declared keys and deletes keys that have no owner.
 
-`Keeper` is a state machine without I/O that combines the sessions (`renewal`), the declared keys (`declarations`) and
-the `Ledger`. Its requests are sent by `KeeperThread`, or by the simulator in tests.
+`Keeper` is a state machine without I/O that combines the sessions (`renewal`), the declared keys (`declarations`), the
+`Ledger` and the `KeyChecker`. Its requests are sent by `KeeperThread`, or by the simulator in tests.
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ from collections.abc import Callable
 from functools import partial
 
 from coord._client.leases.declarations import Declaration, Stage
+from coord._client.leases.key_checks import KeyChecker
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord._client.leases.requests import KeeperContext, Request, Revoke
 from coord._core.clock import now as system_clock
 from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
-from coord._core.model import LeaseState
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
 
 logger = logging.getLogger("coord.keeper")
 
+IDLE_SESSIONS = 4  # unused leases that are kept, so that a program with a few fixed TTLs needs no further grants
+IDLE_SECONDS = 5.0  # the others are revoked once they have been unused for this long
 
 Outcome = LeaseSession | CoordError
 """The result of a request for a session."""
@@ -55,6 +57,7 @@ class Keeper:
 
     Attributes:
         ledger: The client's tickets.
+        key_checker: Detects deleted keys.
         bound: Whether requested sessions are bound to this process; see `LeaseSession.bound`.
     """
 
@@ -72,7 +75,9 @@ class Keeper:
         self._declarations: dict[Declaration, None] = {}
         self._commands: deque[Callable[[], None]] = deque()  # from other threads, for the next poll
         self.ledger = Ledger(self._context)
+        self.key_checker = KeyChecker(self._context)
         self.bound = True
+        self._next_retirement = -math.inf
         self._close_deadline = math.inf  # shutdown deadline; infinity while open
         self._farewell_deadline = math.inf  # shutdown waits until then for the final values of declared keys
 
@@ -88,7 +93,7 @@ class Keeper:
         seconds = math.ceil(ttl)
         for session in self._sessions:
             matches = session.requested_ttl == seconds and session.bound is self.bound
-            if matches and session.state is not LeaseState.LOST:
+            if matches and session.use():
                 return session
         return None
 
@@ -115,7 +120,7 @@ class Keeper:
             self._context.callbacks.append(partial(callback, ClosedError("the client was closed")))
             return
         session = self._find_or_create_session(ttl, bound)
-        if session.phase is Phase.LIVE:
+        if session.use():
             self._context.callbacks.append(partial(callback, session))
         else:
             session.waiters[token] = callback
@@ -146,6 +151,12 @@ class Keeper:
         """
         for session in self._sessions:
             session.mark_lost(cause)
+
+    def check_keys(self) -> None:
+        """Check the keys of all guards and declarations soon, without waiting for the next renewal."""
+        for session in self._sessions:
+            session.check_due = True
+        self._context.wake()
 
     def lose_after_fork(self) -> None:
         """Drop all state in a forked child, since it belongs to the parent. No callbacks are called."""
@@ -198,6 +209,7 @@ class Keeper:
         self._run_commands()
         self._poll_declarations(now, requests)
         self._end_unneeded_while_closing(now)
+        self._retire_idle_sessions(now)
         for session in self._sessions:
             session.poll(now, requests)
         while self._context.unused_leases:
@@ -205,6 +217,7 @@ class Keeper:
             requests.append(Revoke(lambda *_: None, now, now + CALL_SECONDS, self._context.unused_leases.pop()))
         if self._close_deadline == math.inf:
             self.ledger.poll(now, requests)
+            self.key_checker.poll(now, requests, self._sessions, self.declarations)
         self._remove_ended_sessions()
         self._run_callbacks()
         return requests
@@ -240,7 +253,9 @@ class Keeper:
         if self._declarations:
             earliest = min(earliest, self._farewell_deadline)
         if self._close_deadline == math.inf:
-            earliest = min(earliest, self.ledger.wake_at)
+            earliest = min(earliest, self.ledger.wake_at, self.key_checker.wake_at(self._sessions))
+        if len(self._sessions) > IDLE_SESSIONS:
+            earliest = min(earliest, self._next_retirement)
         for declaration in self.declarations:
             earliest = min(earliest, -math.inf if self._lacks_session(declaration) else declaration.wake_at())
         self._context.next_poll = earliest
@@ -293,6 +308,17 @@ class Keeper:
         for session in self._sessions:
             if session not in needed:
                 session.lose("closed", now)
+
+    def _retire_idle_sessions(self, now: float) -> None:
+        """Revoke unused leases. A program that computes its TTLs would otherwise renew one for each value forever."""
+        if len(self._sessions) <= IDLE_SESSIONS or now < self._next_retirement:
+            return
+        self._next_retirement = now + IDLE_SECONDS
+        needed = {*self.ledger.sessions(), *(each.session for each in self.declarations)}
+        live = [each for each in self._sessions if each.phase is Phase.LIVE]
+        idle = [each for each in live if not (each in needed or each.pinned or each.awaited)]
+        for session in sorted(idle, key=lambda each: each.used)[:-IDLE_SESSIONS]:
+            session.retire(now - IDLE_SECONDS, now)
 
     def _lacks_session(self, declaration: Declaration) -> bool:
         """Return whether the declaration needs a session and has not requested one yet."""

@@ -184,6 +184,10 @@ class Ledger:
 
     # --- for the keeper, in its thread
 
+    def sessions(self) -> set[LeaseSession]:
+        """Return the sessions that have tickets."""
+        return {ticket.session for ticket in self.tickets.copy().values()}
+
     def remove_session(self, session: LeaseSession) -> None:
         """Drop the tickets of a session whose lease is gone, along with its keys."""
         for ticket in [*self.tickets.copy().values(), *self._deleting.copy().values()]:
@@ -255,6 +259,7 @@ class Ticket:
         owner: Who is responsible for deleting the key.
         holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
         claimed: Whether a claim was sent.
+        verified: False once the owner has begun to delete the key in a transaction of its own.
         pending_until: The latest time the last claim can reach the server.
         late_until: The latest time an earlier claim that got no response can reach the server.
         releases: Counts the calls of `Ledger.release`, atomically.
@@ -272,6 +277,7 @@ class Ticket:
     owner: TicketOwner = TicketOwner.CALL
     holder: weakref.ref[object] | None = None
     claimed: bool = False
+    verified: bool = True
     pending_until: float = -math.inf
     late_until: float = -math.inf
     releases: Iterator[int] = field(default_factory=itertools.count)

@@ -54,6 +54,9 @@ class LeaseSession:
         waiters: Callers waiting for the grant, each with a callback that receives the session or the error. The
             callback is None for a declared key, which looks up its session itself and keeps waiting after an error.
         last_error: Why the last request failed, for use in timeout errors.
+        check_due: Whether the keys of this session should be checked; see `coord._client.leases.key_checks`.
+        used: When the session was last handed to a caller.
+        pinned: Whether the application knows the lease, and may have attached keys of its own.
     """
 
     def __init__(
@@ -66,6 +69,8 @@ class LeaseSession:
         self.bound = bound
         self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
+        self.check_due = self.pinned = self._retiring = False
+        self.used = now
         self.phase = Phase.REQUESTED
         self.ttl = float(requested_ttl)
         self._causes: list[str] = []  # any thread may append, and the first cause counts
@@ -111,6 +116,11 @@ class LeaseSession:
     def remaining(self) -> float:
         """Return the seconds for which the lease is guaranteed to be valid, or 0 if it is lost."""
         return 0.0 if self.state is LeaseState.LOST else max(0.0, self.proven_until - self._context.clock())
+
+    def use(self) -> bool:
+        """Return whether the session is valid. If so, it is not retired for a while."""
+        self.used = self._context.clock()
+        return not self._retiring and self.state is not LeaseState.LOST
 
     def mark_lost(self, cause: str) -> None:
         """Make the state LOST immediately. The keeper's thread then calls `lose`."""
@@ -233,8 +243,10 @@ class LeaseSession:
         self._backoff.reset()
         self.last_error = None
         if self.phase is Phase.REQUESTED:
-            self.phase = Phase.LIVE
+            self.phase, self.used = Phase.LIVE, now
             self._notify_waiters(self)
+        else:
+            self.check_due = True
 
     def request_failed(self, error: CoordError, now: float) -> None:
         """Handle a failed request, or a server that is unreachable and cannot be started."""
@@ -288,7 +300,7 @@ class LeaseSession:
         cause = self._cause
         self.phase = Phase.LOST if may_exist else Phase.GONE
         callbacks = self._context.callbacks
-        if was_live and cause not in ("closed", "forked"):
+        if was_live and cause not in ("closed", "forked", "idle"):
             callbacks.append(partial(self._context.on_lease_lost, self.loss()))
         self.proven_until = self._unsure_from = -math.inf
         self._next_request = now
@@ -296,6 +308,18 @@ class LeaseSession:
         callbacks.extend(filter(None, [self._listeners.pop(token, None) for token in self._listeners.copy()]))
         self._notify_waiters(ClosedError("the client was closed") if cause == "closed" else self.loss())
         self._context.wake()
+
+    @property
+    def awaited(self) -> bool:
+        """Whether a guard or a waiting call depends on this session."""
+        return bool(self._listeners)
+
+    def retire(self, unused_since: float, now: float) -> None:
+        """Revoke the lease, unless the session was used after `unused_since`."""
+        self._retiring = True  # first, so that a concurrent `use` either fails or is seen here
+        if self.used <= unused_since:
+            self.lose("idle", now)
+        self._retiring = False
 
     def lose_after_fork(self, now: float) -> None:
         """Mark the session LOST in a forked child, since the lease belongs to the parent.

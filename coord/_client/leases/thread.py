@@ -136,6 +136,7 @@ class KeeperThread:
             first.join()
             return
         stop_listening = self._history.on_lost(self._on_history_lost)
+        stop_checking = self._history.monitor.reconnected.add(self.keeper.check_keys)
         sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
         try:
             while not self.keeper.closed:
@@ -153,6 +154,7 @@ class KeeperThread:
             self.keeper.lose_all("closed")
             self.keeper.poll(clock.now())  # runs the callbacks of the lost sessions
             stop_listening()
+            stop_checking()
             sender.close()
             _threads.discard(self)
             self.ended.fire()

@@ -131,7 +131,7 @@ def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arri
             driver.requests.remove(request)
             if isinstance(request, Renew):
                 driver.answer(request, 10)
-            elif isinstance(request, Commit):
+            elif isinstance(request, Commit) and request.txn.writes:
                 op: Any = request.txn.then[0]
                 seen.append(op)
                 assert request.sent >= lost.deadline + SERVER_REQUEST_TIMEOUT

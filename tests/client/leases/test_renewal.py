@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord._client.leases.keeper import Outcome
+from coord._client.leases.keeper import IDLE_SESSIONS, Outcome
 from coord._client.leases.renewal import INTERVAL_LIMIT, LeaseSession, Phase, safety_margin
 from coord._core.model import LeaseGrant, LeaseState
 from coord._wire.statuses import LEASE_EXISTS
@@ -57,6 +57,7 @@ def test_a_renewal_is_due_at_half_the_time_to_live() -> None:
     assert not driver.poll()
     driver.clock.advance(0.02)
     driver.renew()
+    assert not driver.poll()
     assert driver.due_in() == pytest.approx(5.0)
 
 
@@ -97,6 +98,7 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
     assert session.proven_until == winner.sent + 10 - safety_margin(10)
     for each in attempts:
         driver.answer(each, error=Unavailable("too late to matter"))
+    assert not driver.poll()
     assert driver.keeper.next_wake() == winner.sent + 5
 
 
@@ -349,6 +351,23 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
     driver.poll()
     assert reported == ["b"]
     assert "a keeper callback failed" in caplog.text
+
+
+def test_only_a_few_unused_leases_are_kept() -> None:
+    driver = ManualDriver()
+    sessions = [driver.session(ttl) for ttl in range(100, 120)]
+    driver.keeper.ledger.new_ticket(sessions[0], b"name")
+    driver.keeper.declare(b"k", b"", 101)
+    sessions[2].on_lost(print)
+    sessions[3].pinned = True
+    driver.clock.advance(4)
+    assert driver.keeper.live(104) is sessions[4]
+    driver.clock.advance(6)
+    driver.poll()
+    kept = [each for each in sessions if each.state is LeaseState.HELD]
+    assert kept[:5] == sessions[:5]
+    assert len(kept) == 4 + IDLE_SESSIONS
+    assert sum(isinstance(each, Revoke) for each in driver.requests) == len(sessions) - len(kept)
 
 
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:

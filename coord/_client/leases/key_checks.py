@@ -1,0 +1,120 @@
+"""Detects keys that another client has deleted while their lease is still valid.
+
+After each renewal and each reconnect, the keys of guards and declarations are read. A guard whose key is gone is
+notified, and a declared key is written again. The reads are linearizable, since a lagging member would report a new key
+as missing. They are separate requests, so they cannot delay a renewal.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from coord._client.leases.declarations import Declaration
+from coord._client.leases.ledger import Ticket, TicketOwner
+from coord._client.leases.renewal import LeaseSession
+from coord._client.leases.requests import Commit, KeeperContext, Request
+from coord._core.durations import CALL_SECONDS
+from coord._core.error_groups import TRANSIENT
+from coord._core.model import KeyValue, LeaseState, TxnResult
+from coord.errors import CoordError
+from coord.ops import Get, Txn
+
+BATCH_LIMIT: Final = 100  # etcd allows 128 operations in a transaction
+MINIMUM_AGE: Final = 1.0  # seconds; a lock that is held only briefly is never checked
+MINIMUM_INTERVAL: Final = 0.5  # seconds between rounds, so that a flapping connection causes no flood of reads
+
+
+@dataclass(slots=True, eq=False)
+class _GuardedKey:
+    ticket: Ticket
+    fence: int
+    on_missing: Callable[[], None]
+    since: float
+
+    @property
+    def expected(self) -> bool:
+        """Whether the key should exist, which is not the case once this client has begun to delete it."""
+        return self.ticket.owner is TicketOwner.GUARD and self.ticket.verified
+
+
+class _Check(NamedTuple):
+    key: bytes
+    handle: Callable[[KeyValue | None], None]
+
+
+class KeyChecker:
+    """Reads the keys of a client's guards and declarations, one batch at a time."""
+
+    def __init__(self, context: KeeperContext) -> None:
+        self._context = context
+        self._guarded: dict[_GuardedKey, None] = {}
+        self._batches: deque[Sequence[_Check]] = deque()
+        self._in_flight = False
+        self._next_round = -math.inf
+
+    def add(self, ticket: Ticket, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
+        """See `coord._core.backend.Backend.verify`. May be called from any thread."""
+        guarded = _GuardedKey(ticket, fence, on_missing, self._context.clock())
+        self._guarded[guarded] = None
+        pop: Callable[..., Any] = self._guarded.pop
+        return partial(pop, guarded, None)  # pyright: ignore[reportReturnType]  # callers ignore the result
+
+    def wake_at(self, sessions: Sequence[LeaseSession]) -> float:
+        """When `poll` next has work to do, or infinity."""
+        if self._in_flight:
+            return math.inf
+        if self._batches:
+            return -math.inf
+        return self._next_round if any(each.check_due for each in sessions) else math.inf
+
+    def poll(
+        self, now: float, requests: list[Request], sessions: Sequence[LeaseSession], declarations: Sequence[Declaration]
+    ) -> None:
+        """Append the read that is due, if any, to `requests`."""
+        if now < self.wake_at(sessions):
+            return
+        if not self._batches:
+            self._begin_round(now, [each for each in sessions if each.check_due], declarations)
+        if self._batches:
+            batch, self._in_flight = self._batches.popleft(), True
+            txn = Txn(then=tuple(Get(each.key, keys_only=True) for each in batch))
+            requests.append(Commit(partial(self._done, batch), now, now + CALL_SECONDS, txn))
+
+    def _begin_round(self, now: float, sessions: Sequence[LeaseSession], declarations: Sequence[Declaration]) -> None:
+        for session in sessions:
+            session.check_due = False
+        live = {each for each in sessions if each.state is not LeaseState.LOST}
+        guarded = [
+            _Check(each.ticket.key, partial(self._guarded_key_read, each))
+            for each in list(self._guarded)
+            if each.ticket.session in live and each.expected and now - each.since >= MINIMUM_AGE
+        ]
+        declared = [
+            _Check(each.key, partial(each.key_read, each.revision))
+            for each in declarations
+            if each.session in live and each.settled
+        ]
+        # Separately, because a user who may only write a declared key would get the whole batch rejected.
+        for checks in (guarded, declared):
+            self._batches.extend(checks[start : start + BATCH_LIMIT] for start in range(0, len(checks), BATCH_LIMIT))
+        if self._batches:
+            self._next_round = now + MINIMUM_INTERVAL
+
+    def _done(
+        self, batch: Sequence[_Check], _request: Commit, result: object, error: CoordError | None, _now: float
+    ) -> None:
+        self._in_flight = False
+        if isinstance(result, TxnResult):
+            for position, check in enumerate(batch):
+                check.handle(result.range(position).first)
+        elif isinstance(error, TRANSIENT):
+            self._batches.clear()  # the reconnect starts another round
+
+    def _guarded_key_read(self, guarded: _GuardedKey, found: KeyValue | None) -> None:
+        if guarded.expected and (found is None or found.create_revision != guarded.fence):
+            self._context.callbacks.append(guarded.on_missing)

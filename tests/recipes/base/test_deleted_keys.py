@@ -1,0 +1,134 @@
+"""Owners notice that another client has deleted their key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coord._client.leases.requests import Commit, Renew
+from coord._core.model import LeaseState
+from coord.errors import CallTimeout
+from coord.ops import Delete, Get, Put, Txn
+from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes._blocking.queue.queue import Queue
+from tests.support.direct_backend import DirectBackend, Place
+
+
+def renew(client: DirectBackend) -> None:
+    client.place.clock.advance(5)
+    client.keep()
+
+
+def pending_check(client: DirectBackend) -> Commit:
+    """Complete the next renewal, and return the read that follows it."""
+    client.keep()
+    client.place.clock.advance(5)
+    (renewal,) = client.keeper.poll(client.now())
+    assert isinstance(renewal, Renew)
+    client._answer(renewal)
+    (check,) = client.keeper.poll(client.now())
+    assert isinstance(check, Commit)
+    return check
+
+
+def take_job(client: Any) -> Any:
+    queue = Queue(client, "mail", ttl=10)
+    queue.put("job")
+    return queue.take()
+
+
+GUARDS: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda client: Lock(client, "stock").acquire(),
+    "rlock": lambda client: RLock(client, "stock").acquire(),
+    "multi": lambda client: Locks(client, "a", "b").acquire(),
+    "permit": lambda client: Semaphore(client, "pool", 2).acquire(),
+    "leader": lambda client: Election(client, "cron").campaign(),
+    "job": take_job,
+}
+
+
+@pytest.mark.parametrize("kind", GUARDS)
+@pytest.mark.parametrize("recreated", [False, True])
+def test_a_guard_is_lost_with_the_next_renewal(kind: str, recreated: bool) -> None:
+    client = Place().client()
+    held, other = GUARDS[kind](client), Lock(client, "other").acquire()
+    key = held.proof[0].key
+    client.place.server.txn(Txn(then=(Put(key, b"another value", held.lease),)))
+    renew(client)
+    assert not held.lost
+    client.place.server.txn(Txn(then=(Delete(key),)))
+    if recreated:
+        client.place.server.txn(Txn(then=(Put(key, b"", held.lease),)))
+    renew(client)
+    assert (held.state, held.cause, bool(held.lost)) == (LeaseState.LOST, "revoked", True)
+    assert other.release()
+
+
+def test_a_reconnect_checks_all_keys_in_batches() -> None:
+    client = Place().client()
+    guards = [Lock(client, f"n{number}", ttl=600).acquire() for number in range(250)]
+    client.place.server.txn(Txn(then=(Delete(guards[-1].key),)))
+    client.place.clock.advance(1)
+    client.keeper.check_keys()
+    client.keep()
+    assert [each.release() for each in guards] == [True] * 249 + [False]
+
+
+def test_a_short_lock_is_not_checked() -> None:
+    client = Place().client()
+    Lock(client, "stock").acquire().release()
+    client.place.clock.advance(4.9)
+    with Lock(client, "stock"):
+        client.place.clock.advance(0.1)
+        (renewal,) = client.keeper.poll(client.now())
+        client._answer(renewal)
+        assert not client.keeper.poll(client.now())
+
+
+def test_a_slow_or_failed_check_costs_nothing() -> None:
+    client = Place().client()
+    with Lock(client, "stock") as held:
+        check = pending_check(client)
+        for _ in range(3):
+            renew(client)
+        client.keeper.on_done(check, None, CallTimeout("slow"), client.now())
+        assert held.state is LeaseState.HELD
+
+
+def test_a_job_that_is_being_acknowledged_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Place().client()
+    job, commit = take_job(client), client._commit
+    check = pending_check(client)
+
+    async def slow_response(request: Any, *, deadline: float | None) -> Any:
+        result = await commit(request, deadline=deadline)
+        client._answer(check)
+        return result
+
+    monkeypatch.setattr(client, "_commit", slow_response)
+    job.ack()
+    assert not job.lost
+
+
+def test_a_declared_key_is_restored_only_if_it_is_missing() -> None:
+    client = Place().client()
+    server, declared = client.place.server, client.declare(b"k", b"ours", ttl=10)
+    client.keep()
+    server.txn(Txn(then=(Put(b"k", b"theirs"),)))
+    renew(client)
+    assert [each.value for each in server.range(Get(b"k")).items] == [b"theirs"]
+    server.txn(Txn(then=(Delete(b"k"),)))
+    renew(client)
+    assert [each.value for each in server.range(Get(b"k")).items] == [b"ours"]
+    check = pending_check(client)
+    declared.drop()
+    client.keep()
+    client._answer(check)
+    client.keep()
+    assert not server.range(Get(b"k")).items
