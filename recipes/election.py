@@ -478,7 +478,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return False
 
     async def _campaign_with(self, session: Session, options: AcquireOptions) -> L:
-        retrier = Retrier(self._backend, options.deadline, session)
+        retrier = options.retrier(self._backend, session)
         try:
             ticket, fence, first = await self._enter_queue(session, retrier)
             while not first:

@@ -46,7 +46,7 @@ from coord.ops import Attribute, Compare, Delete, Get, Order, Put, Relation, Tar
 from coord.recipes._base.client import Named, RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import wait_limit
+from coord.recipes._base.waiting import WaitLimit, wait_limit
 
 logger = logging.getLogger("coord.topics")
 
@@ -274,46 +274,45 @@ class Reader:
             current = await Retrier(self._backend, deadline).read(Get(self._keys.trimmed, keys_only=True))
             self._watch_after(current.header.revision)
 
-    async def _next(self, deadline: float | None, *, wait: bool = True) -> TopicMessage:
+    async def _next(self, limit: WaitLimit) -> TopicMessage:
         """Return the next message. `AsyncSubscription.receive` documents the errors."""
-        await self._start(deadline)
+        await self._start(limit.deadline)
         while not self._buffer:
             if self._closed:
                 raise ClosedError("the subscription was closed")
             try:
-                await self._fill_buffer(deadline, wait)
+                await self._fill_buffer(limit)
             except HistoryLost:
                 self._stop_watching()
                 self._next_revision = 0
                 raise
         return self._buffer.popleft()
 
-    async def _fill_buffer(self, deadline: float | None, wait: bool) -> None:
+    async def _fill_buffer(self, limit: WaitLimit) -> None:
         watch = self._watch  # read once: another thread may call `close`
         if watch is None:
-            await self._read_page(deadline)
+            await self._read_page(limit.retrier(self._backend))
             return
         try:
-            batch = await watch.next(deadline=deadline if wait else self._backend.now())
+            batch = await watch.next(deadline=limit.deadline if limit.wait else self._backend.now())
         except Compacted:
             self._stop_watching()  # the messages still exist, so fall back to reading them
             return
         except CallTimeout as late:
-            if wait or late.__cause__ is not None:  # a cause means that the stream is down
+            if limit.wait or late.__cause__ is not None:  # a cause means that the stream is down
                 raise
             raise WaitTimeout("the call would block") from None
         except Unavailable as error:
             self._stop_watching()
-            await Retrier(self._backend, deadline).pause(error)
+            await Retrier(self._backend, limit.deadline).pause(error)
             return
         self._add([event.item for event in batch.events if event.created])
         self._next_revision = batch.revision + 1
 
-    async def _read_page(self, deadline: float | None) -> None:
+    async def _read_page(self, retrier: Retrier) -> None:
         """Read the next page of retained messages, and start watching after the last one."""
         keys, start = self._keys, self._next_revision or 0
         request = keys.read_oldest(self._page_size, min_create_revision=start)
-        retrier = Retrier(self._backend, deadline)
         try:
             found = await self._backend.txn(request, deadline=retrier.attempt())
         except TRANSIENT as error:
@@ -389,7 +388,7 @@ class AsyncSubscription(Reader, Checked):
             raise UsageError("the subscription is not open; use it in a with block or call open()")
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
-        receiving = self._next(limit.deadline, wait=limit.wait)
+        receiving = self._next(limit)
         return await run_async(limit.run(self._client._backend, receiving, expired))
 
     __contains__ = None  # otherwise `in` would iterate and consume messages

@@ -121,6 +121,9 @@ class BackendBase(Backend):
         """See `Backend.on_close`."""
         return self._closing.listen(callback)
 
+    def check_reachable(self) -> None:
+        """See `Backend.check_reachable`. Without a network, there are no outages to remember."""
+
     async def txn(self, request: Txn, *, deadline: float | None) -> TxnResult:
         """See `Backend.txn`."""
         result: TxnResult = await self._commit(request, deadline=deadline)

@@ -19,6 +19,7 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.backend import BackendBase
 from coord._client.calls import Call
 from coord._client.connection.connection import AsyncConnection
+from coord._client.connection.outage import OutageBreaker
 from coord._client.leases.sender import Revive
 from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread
 from coord._client.watch_stream.hub import AsyncHub, BlockingHub
@@ -62,6 +63,7 @@ class _NetworkBackend(BackendBase):
         self._stop = OneShotEvent()  # see `BlockingBackend.scoped`
         self._hub: Any = self._new_hub(connection, namespace)
         self._keeper: Any = KeeperThread(connection.core.settings, self._history, namespace=namespace, revive=revive)
+        self._breaker = OutageBreaker(connection.core.settings, self._history, revive, self._closing)
         weakref.finalize(self, self._keeper.stop).atexit = False
         weakref.finalize(self, self._hub.abandon).atexit = False
 
@@ -79,6 +81,10 @@ class _NetworkBackend(BackendBase):
     def closed(self) -> bool:
         """Whether the client is closed or closing."""
         return self._closing.fired
+
+    def check_reachable(self) -> None:
+        """See `Backend.check_reachable`."""
+        self._breaker.check(self.timeout)
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
         """See `Backend.range`."""

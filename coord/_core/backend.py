@@ -205,6 +205,14 @@ class Backend(Protocol):
         """
         ...
 
+    def check_reachable(self) -> None:
+        """Fail a non-blocking call before its first request, if there is no point in sending it.
+
+        Raises:
+            CallTimeout: If the servers have been unreachable for a whole call timeout, and still are.
+        """
+        ...
+
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
         """Read keys, retrying until the deadline.
 

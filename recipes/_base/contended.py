@@ -146,7 +146,7 @@ async def take_and_prepare(
     async def attempt(session: Session) -> tuple[G, T]:
         guard = await queue.take_with(session, value, options, own)
         try:
-            return guard, await prepare(guard, Retrier(queue._backend, options.deadline, session))
+            return guard, await prepare(guard, options.retrier(queue._backend, session))
         except BaseException:
             await guard._release()
             raise

@@ -7,6 +7,7 @@ conditions fail the second time.
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
@@ -55,6 +56,7 @@ class Retrier:
         backend: The backend that sends the requests.
         deadline: When to give up, or None to retry forever.
         session: Give up as soon as this session is lost.
+        grace: Requests may take until this time even if `deadline` is earlier. Waiting for events may not.
         in_doubt: Whether an attempt of the last `resolve` that got no response may have been applied, regardless of how
             that call ended.
     """
@@ -62,7 +64,13 @@ class Retrier:
     backend: Backend
     deadline: float | None
     session: Session | None = None
+    grace: float = -math.inf
     in_doubt: bool = False
+
+    @property
+    def request_deadline(self) -> float | None:
+        """When to give up on requests."""
+        return None if self.deadline is None else max(self.deadline, self.grace)
 
     async def repeat(self, request: Callable[..., Awaitable[T]]) -> T:
         """Call ``request(deadline=...)`` until it succeeds. After a timeout, the last attempt may have been applied."""
@@ -155,12 +163,12 @@ class Retrier:
     def attempt(self) -> float:
         """Return the deadline of the next attempt."""
         limit = self.backend.now() + ATTEMPT_SECONDS
-        return limit if self.deadline is None else min(limit, self.deadline)
+        return limit if self.request_deadline is None else min(limit, self.request_deadline)
 
     async def pause(self, error: CoordError) -> None:
         """Wait briefly after a request failed with `error`."""
         until = self.backend.now() + RETRY_PAUSE_SECONDS
-        if self.deadline is not None and until >= self.deadline:
+        if self.request_deadline is not None and until >= self.request_deadline:
             raise CallTimeout(f"the server did not respond in time: {error}") from error
         await self.backend.sleep(until=until, session=self.session)
 

@@ -133,7 +133,7 @@ class WaitQueue:
         self, session: Session, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]
     ) -> G:
         """Make one attempt of `take`, for use in `with_session`."""
-        retrier = Retrier(self._backend, options.deadline, session)
+        retrier = options.retrier(self._backend, session)
         waiter, joined = Waiter(), self._backend.now()
         ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
         try:
@@ -233,10 +233,10 @@ async def with_session(
         CallTimeout: If the server was unreachable.
         HistoryLost, LeaseLost: If the cluster has lost its data, or the session was ended deliberately.
     """
-    history_lost_at = backend.history_lost_at
+    history_lost_at, deadline = backend.history_lost_at, options.retrier(backend).request_deadline
     while True:
         try:
-            session = await backend.session(options.ttl, deadline=options.deadline)
+            session = await backend.session(options.ttl, deadline=deadline)
             # A new store reports the old lease as expired, and only the response to the next grant reveals the loss.
             if backend.history_lost_at != history_lost_at:
                 raise HistoryLost("the cluster was replaced or restored from a backup while this call was waiting")

@@ -49,7 +49,7 @@ class Subscription(Reader, Checked):
             raise UsageError("the subscription is not open; use it in a with block or call open()")
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
-        receiving = self._next(limit.deadline, wait=limit.wait)
+        receiving = self._next(limit)
         return run_blocking(limit.run(self._client._backend, receiving, expired))
 
     __contains__ = None  # otherwise `in` would iterate and consume messages

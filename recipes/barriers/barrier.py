@@ -239,8 +239,9 @@ class AsyncBarrier(AsyncBarrierProperties):
         """
         backend, call = self._client._backend, Waiter()
         limit = wait_limit(backend, self._timeout if timeout is None else timeout)
-        session = await run_async(backend.session(self._ttl, deadline=limit.deadline))
-        retrier, ticket = Retrier(backend, limit.deadline, session), backend.ticket(session, self._root, holder=call)
+        retrier = limit.retrier(backend)
+        retrier.session = session = await run_async(backend.session(self._ttl, deadline=retrier.request_deadline))
+        ticket = backend.ticket(session, self._root, holder=call)
         try:
             state = await self._create_key(ticket, retrier)
             try:

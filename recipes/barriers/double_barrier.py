@@ -74,7 +74,7 @@ class DoubleBarrierBase(Named):
 
     async def _enter(self, retrier: Retrier, limit: WaitLimit) -> Participant:
         """Wait until a group is complete. On failure, no key is left behind."""
-        retrier.session = session = await retrier.backend.session(self._ttl, deadline=limit.deadline)
+        retrier.session = session = await retrier.backend.session(self._ttl, deadline=retrier.request_deadline)
         ticket = retrier.backend.ticket(session, self._root)
         party, key = Participant(ticket), ticket.key
         retrier.backend.hold(ticket, party)

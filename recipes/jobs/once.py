@@ -69,7 +69,7 @@ class OnceJob(Generic[G]):
 
     async def enter(self, by: bytes, options: AcquireOptions) -> tuple[G, JobRun]:
         """Wait for ownership and record the start of a run. See `AsyncOnce.begin` for the exceptions."""
-        seen = (await Retrier(self._backend, options.deadline).read(Get(self._state))).first
+        seen = (await options.retrier(self._backend).read(Get(self._state))).first
         if seen is not None and parse_run(seen).outcome is not RunOutcome.RUNNING:
             self._next_attempt(seen)
         return await take_and_prepare(

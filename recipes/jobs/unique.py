@@ -55,7 +55,7 @@ class UniqueRuns(Generic[G]):
             AlreadyDone: If the call does not wait and the period has not ended.
         """
         # This comes first, because callers that wait for the next period occupy the queue.
-        if not options.wait and (await Retrier(self._backend, options.deadline).read(Get(self._done))).items:
+        if not options.wait and (await options.retrier(self._backend).read(Get(self._done))).items:
             raise self._already_done()
         prepare = functools.partial(self._wait_for_next_period, wait=options.wait)
         guard: G = (await take_and_prepare(self._queue, by, options, self._make_guard, prepare))[0]

@@ -23,7 +23,6 @@ from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import check_unreserved
 from coord.recipes._base.names import encode_name
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, WaitQueue, lock_rules, with_session
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
@@ -48,7 +47,7 @@ async def take_all(
                 kept.append(await WaitQueue(backend, lock_rules(name)).take_with(session, value, options, Turn))
             won = {as_text(name): each.place for name, each in zip(names, kept, strict=True)}
             # The first key may have been deleted during the wait for the last.
-            retrier = Retrier(backend, options.deadline, session)
+            retrier = options.retrier(backend, session)
             if len(kept) > 1 and not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
                 raise PlaceLost
             session.check()

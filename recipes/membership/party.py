@@ -263,7 +263,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
             def expired() -> WaitTimeout:
                 return WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self.name)
 
-            await run_async(mirror.next(limit.deadline))
+            await run_async(mirror.next(limit.retrier(backend).request_deadline))
             while len(mirror.members) < count:
                 if not limit.wait:
                     raise expired()

@@ -61,8 +61,8 @@ class Consumer:
         return await with_session(self._backend, options, lambda session: self._take_with(session, options, make_job))
 
     async def _take_with(self, session: Session, options: AcquireOptions, make_job: Callable[[Claim], J]) -> J:
+        retrier = options.retrier(self._backend, session)
         ticket = self._backend.ticket(session, self._keys.claims)
-        retrier = Retrier(self._backend, options.deadline, session)
         try:
             claim = await self._take_available(ticket, self._last_page, retrier)
             if not isinstance(claim, Claim):
@@ -153,7 +153,7 @@ class Consumer:
         """Wait to become the first idle consumer, then wait for a job."""
         turn = await self._waiting.take(b"", options, Turn)
         try:
-            retrier = Retrier(self._backend, options.deadline, turn.place.ticket.session)
+            retrier = options.retrier(self._backend, turn.place.ticket.session)
             result = await self._take_available(ticket, None, retrier)
             while not isinstance(result, Claim):
                 result = await self._take_available(ticket, await self._wait_for_change(result, retrier), retrier)

@@ -87,7 +87,7 @@ class Producer:
 
     async def _put_bounded(self, session: Session, job: NewJob, options: AcquireOptions) -> str:
         """Wait for free space, then put. Producers take turns, so that they cannot exceed the limit together."""
-        retrier = Retrier(self._backend, options.deadline, session)
+        retrier = options.retrier(self._backend, session)
         if job.dedup_key is not None:
             # A duplicate needs no space, and its original may be the job that fills the queue.
             original = self._original((await retrier.read(Get(self._keys.dedup_keys + job.dedup_key))).first)
@@ -109,7 +109,7 @@ class Producer:
         await wait_for_depth(self._keys, lambda depth: depth.queued + 1 - self._maxsize, retrier, limit)
 
     async def _put(self, session: Session, job: NewJob, options: AcquireOptions, compares: tuple[Compare, ...]) -> str:
-        retrier = Retrier(self._backend, options.deadline, session)
+        retrier = options.retrier(self._backend, session)
         receipt, revision = await self._prepare(session, retrier)
         due = 0 if job.due is None else milliseconds(job.due)
         job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:x}"

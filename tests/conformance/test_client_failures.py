@@ -22,6 +22,7 @@ from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, Outc
 from tests.conftest import make_server
 from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -115,6 +116,24 @@ def test_nobody_there(dead_port: str, kind: str) -> None:
         assert caught.value.attempts > 1
         assert caught.value.endpoint == dead_port
         assert caught.value.outcome_known
+
+
+def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
+    def attempt() -> str:
+        try:
+            held = f.do(lock.acquire(blocking=False))
+        except CallTimeout as error:
+            return "skipped" if "has been unreachable for" in str(error) else "attempted"
+        return "acquired" if held and f.do(held.release()) else "busy"  # a late claim may be ahead for a moment
+
+    with any_client(kind, own_server.endpoint, timeout=0.5) as f:
+        lock = f.client.lock(key(prefix), ttl=60)
+        until(lambda: attempt() == "acquired", "the lock is acquired")
+        with frozen(own_server):
+            assert attempt() == "attempted"
+            until(lambda: attempt() == "skipped", "calls are no longer attempted")
+        until(lambda: attempt() != "skipped", "the end of the outage is detected")
+        until(lambda: attempt() == "acquired", "calls work again")
 
 
 def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:

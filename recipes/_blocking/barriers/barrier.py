@@ -117,8 +117,9 @@ class Barrier(BarrierProperties):
         """
         backend, call = self._client._backend, Waiter()
         limit = wait_limit(backend, self._timeout if timeout is None else timeout)
-        session = run_blocking(backend.session(self._ttl, deadline=limit.deadline))
-        retrier, ticket = Retrier(backend, limit.deadline, session), backend.ticket(session, self._root, holder=call)
+        retrier = limit.retrier(backend)
+        retrier.session = session = run_blocking(backend.session(self._ttl, deadline=retrier.request_deadline))
+        ticket = backend.ticket(session, self._root, holder=call)
         try:
             state = self._create_key(ticket, retrier)
             try:

@@ -134,7 +134,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
             def expired() -> WaitTimeout:
                 return WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self.name)
 
-            run_blocking(mirror.next(limit.deadline))
+            run_blocking(mirror.next(limit.retrier(backend).request_deadline))
             while len(mirror.members) < count:
                 if not limit.wait:
                     raise expired()

@@ -277,9 +277,9 @@ def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkey
         Lock(waiter, "stock", timeout=1).acquire()
 
 
-@pytest.mark.parametrize(("failures", "error"), [(1, LockTimeout), (100, CallTimeout)])
+@pytest.mark.parametrize(("failures", "error"), [(11, LockTimeout), (100, CallTimeout)])
 def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
     client = Place().client()
     client.failures = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
     with pytest.raises(error):
-        Lock(client, "stock", timeout=0.05).acquire()
+        Lock(client, "stock", timeout=1.05).acquire()

@@ -16,6 +16,7 @@ from typing import Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CoordError, MessagesMissed, OutcomeUnknown
+from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicKeys, TopicMessage
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
@@ -129,7 +130,7 @@ class TopicScenario(Scenario):
 
     async def _next(self, reading: Reading) -> None:
         try:
-            message = await reading.reader._next(None)
+            message = await reading.reader._next(WaitLimit(None))
         except MessagesMissed as missed:
             self.gaps += 1
             reading.gaps.append((missed.from_revision, missed.to_revision))

@@ -1,0 +1,68 @@
+"""A short timeout limits the waiting for others, not the first attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coord.errors import CallTimeout
+from coord.recipes._blocking.barriers.barrier import Barrier
+from coord.recipes._blocking.barriers.event import Event
+from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes._blocking.queue.queue import Queue
+from tests.support.direct_backend import DirectBackend, Place
+
+LATENCY = 0.03
+
+
+class DistantClient(DirectBackend):
+    def _begin(self, request: Any, deadline: float | None) -> None:
+        self.place.clock.advance(LATENCY)
+        super()._begin(request, deadline)
+
+
+def wait_for_set_event(client: Any, timeout: float) -> bool:
+    Event(client, "ready").set()
+    return Event(client, "ready").wait(timeout)
+
+
+def take_queued_job(client: Any, timeout: float) -> bool:
+    Queue(client, "mail").put("job")
+    with Queue(client, "mail").take(timeout=timeout):
+        return True
+
+
+CALLS: dict[str, Callable[[Any, float], object]] = {
+    "lock": lambda client, timeout: Lock(client, "stock").acquire(timeout=timeout),
+    "locks": lambda client, timeout: Locks(client, "a", "b").acquire(timeout=timeout),
+    "semaphore": lambda client, timeout: Semaphore(client, "pool", 2).acquire(timeout=timeout),
+    "election": lambda client, timeout: Election(client, "cron").campaign(timeout=timeout),
+    "barrier": lambda client, timeout: Barrier(client, "start", 1).wait(timeout) == 0,
+    "event": wait_for_set_event,
+    "queue": take_queued_job,
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_that_need_not_wait_succeeds(name: str) -> None:
+    assert CALLS[name](DistantClient(Place(), 1), 0.02)
+
+
+def test_waiting_for_others_still_ends_early() -> None:
+    place = Place()
+    with Lock(DirectBackend(place, 1), "stock"):
+        began = place.clock.now()
+        assert not Lock(DistantClient(place, 2), "stock").acquire(timeout=0.02)
+        assert place.clock.now() - began < 6 * LATENCY
+
+
+def test_an_outage_is_not_reported_as_contention() -> None:
+    client = DirectBackend(Place(), 1)
+    client.failures = [CallTimeout("no response")] * 100
+    with pytest.raises(CallTimeout):
+        Lock(client, "stock").acquire(timeout=0.02)
