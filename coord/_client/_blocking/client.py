@@ -361,7 +361,9 @@ class Client(ClientBase, Recipes):
         backend = self._backend
         seconds = timeout_seconds(timeout, self._timeout)
         deadline = None if seconds is None else backend.now() + seconds
-        return Session(run_blocking(backend.session(ttl_seconds(ttl), deadline=deadline)))
+        session = run_blocking(backend.session(ttl_seconds(ttl), deadline=deadline))
+        session.pinned = True
+        return Session(session)
 
     @property
     def _backend(self) -> BlockingBackend:

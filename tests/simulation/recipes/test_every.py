@@ -28,7 +28,7 @@ def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
 
 def test_requests() -> None:
     made = EveryScenario(FirstChoices(), Shape(skews=(0.0,), keep=3))
-    asked: list[object] = []
+    asked: list[Txn] = []
     plain = made.world.server.txn
 
     def txn(request: Txn) -> object:
@@ -46,7 +46,8 @@ def test_requests() -> None:
     made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
     made.run()
     # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two of each.
-    assert len(asked) == 2 * len(made.entered) + 2
+    # The other transactions are the keeper's checks of the leader's key.
+    assert sum(each.writes for each in asked) == 2 * len(made.entered) + 2
     assert len(reads) == 2 * len(made.entered) + 2
 
 
