@@ -34,6 +34,7 @@ CoordError
 ├── BarrierBroken (BrokenBarrierError, BrokenBarrierError)
 ├── TxnConflict
 ├── NotOwner (RuntimeError, ValueError)
+├── PutIncomplete
 ├── NoCandidate
 ├── OutOfBounds (ValueError)
 ├── AlreadyRunning
@@ -430,6 +431,24 @@ class NotOwner(CoordError, RuntimeError, ValueError):
     """
 
     name: str = ""
+
+
+class PutIncomplete(CoordError):
+    """A queue's `put_many` failed before it had enqueued all items. The original error is the ``__cause__``.
+
+    Continue with ``items[len(error.enqueued):]``. The first `in_doubt` of those may then be enqueued twice.
+
+    Attributes:
+        name: Name of the queue.
+        enqueued: The job IDs of the leading items, which were enqueued.
+        in_doubt: How many of the following items may have been enqueued, either all or none of them.
+    """
+
+    name: str = ""
+    enqueued: Sequence[str] = ()
+    in_doubt: int = 0
+
+    outcome_known = False
 
 
 class NoCandidate(CoordError):

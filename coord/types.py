@@ -127,12 +127,14 @@ if TYPE_CHECKING:
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind
     from coord.recipes.membership.party import AsyncMembership, AsyncParty, PartyChange, PartyMember
-    from coord.recipes.queue.admin import ActiveJob, DeadJob
     from coord.recipes.queue.delivery import PendingJob
     from coord.recipes.queue.depth import QueueDepth
+    from coord.recipes.queue.failure import JobFailure
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob
+    from coord.recipes.queue.listing import JobInfo, JobPage, JobState
     from coord.recipes.queue.queue import AsyncQueue
+    from coord.recipes.queue.worker import AsyncWorker, Worker
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import AsyncView, InstanceChange
@@ -147,7 +149,6 @@ if TYPE_CHECKING:
 
     __all__ = [
         "Access",
-        "ActiveJob",
         "Address",
         "Alarm",
         "AsyncAuth",
@@ -203,6 +204,7 @@ if TYPE_CHECKING:
         "AsyncUniqueGuard",
         "AsyncView",
         "AsyncWatch",
+        "AsyncWorker",
         "AsyncWriteLock",
         "Attribute",
         "Auth",
@@ -224,7 +226,6 @@ if TYPE_CHECKING:
         "ConnectionState",
         "Contender",
         "Counter",
-        "DeadJob",
         "Default",
         "Delete",
         "DeleteResult",
@@ -250,7 +251,11 @@ if TYPE_CHECKING:
         "Inventory",
         "Isolation",
         "Job",
+        "JobFailure",
+        "JobInfo",
+        "JobPage",
         "JobRun",
+        "JobState",
         "KeyCache",
         "KeyValue",
         "KeyspaceHash",
@@ -341,6 +346,7 @@ if TYPE_CHECKING:
         "Watch",
         "WatchBatch",
         "WatchEvent",
+        "Worker",
         "WriteLock",
     ]
 else:

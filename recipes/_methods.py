@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
+    from tenacity import RetryCallState
+
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import RecipeClient
     from coord.recipes._base.guard import AsyncGuard
@@ -45,7 +47,7 @@ if TYPE_CHECKING:
     from coord.recipes.membership.monitor import AsyncMonitor
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.gate import QueueGate
-    from coord.recipes.queue.job import AsyncJob
+    from coord.recipes.queue.job import AsyncJob, ItemT
     from coord.recipes.queue.queue import AsyncQueue
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
@@ -517,14 +519,16 @@ class AsyncRecipes(Checked):
         self: RecipeClient,
         name: str,
         *,
+        model: type[ItemT] | None = None,
         maxsize: int = 0,
         visibility_timeout: Duration | None = None,
-        max_attempts: int | None = None,
+        max_attempts: int | None = 20,
+        backoff: Duration | Callable[[RetryCallState], float] | None = None,
         dedup_window: Duration = 300,
         gate: QueueGate | None = None,
         ttl: Duration = 10,
-        on_lost: Callable[[AsyncJob], object] | None = None,
-    ) -> AsyncQueue:
+        on_lost: Callable[[AsyncJob[Any]], object] | None = None,
+    ) -> AsyncQueue[ItemT]:
         """A durable job queue: ``async with queue.take() as job: process(job.item)``.
 
         See `coord.aio.queue`.
@@ -534,9 +538,11 @@ class AsyncRecipes(Checked):
         return AsyncQueue(
             self,
             name,
+            model=model,
             maxsize=maxsize,
             visibility_timeout=visibility_timeout,
             max_attempts=max_attempts,
+            backoff=backoff,
             dedup_window=dedup_window,
             gate=gate,
             ttl=ttl,

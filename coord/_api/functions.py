@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
+    from tenacity import RetryCallState
+
     from coord._core.durations import Duration, Timeout
     from coord.recipes._blocking._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
@@ -55,6 +57,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.queue.gate import QueueGate
+    from coord.recipes.queue.job import ItemT
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
@@ -1032,14 +1035,16 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
 def queue(
     name: str,
     *,
+    model: type[ItemT] | None = None,
     maxsize: int = 0,
     visibility_timeout: Duration | None = None,
-    max_attempts: int | None = None,
+    max_attempts: int | None = 20,
+    backoff: Duration | Callable[[RetryCallState], float] | None = None,
     dedup_window: Duration = 300,
     gate: QueueGate | None = None,
     ttl: Duration = 10,
-    on_lost: Callable[[Job], object] | None = None,
-) -> Queue:
+    on_lost: Callable[[Job[Any]], object] | None = None,
+) -> Queue[ItemT]:
     """A durable job queue: ``with queue.take() as job: process(job.item)``.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
@@ -1047,9 +1052,14 @@ def queue(
 
     Args:
         name: The name of the queue.
+        model: The type of the items: a pydantic model, a dataclass or a TypedDict. `put` refuses an item that does not
+            fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-        max_attempts: The number of deliveries after which a job is marked as dead. None means no limit.
+        max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
+        backoff: How long a failed job waits: a duration, or one of tenacity's wait strategies. By default the delay
+            doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps
+            strict order.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
@@ -1073,9 +1083,11 @@ def queue(
     return Queue(
         default_or_later(),
         name,
+        model=model,
         maxsize=maxsize,
         visibility_timeout=visibility_timeout,
         max_attempts=max_attempts,
+        backoff=backoff,
         dedup_window=dedup_window,
         gate=gate,
         ttl=ttl,

@@ -10,12 +10,13 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 import threading
 import time
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any, Final, Generic, TypeVar
 
 from coord._client.backend import BackendBase
@@ -24,11 +25,11 @@ from coord._client.network_backend import BlockingBackend
 from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, timeout_seconds
+from coord._core.durations import Duration, Timeout, timeout_seconds
 from coord._core.misuse import Checked
-from coord._core.model import Health
+from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
-from coord._core.waiting import OneShotEvent, join
+from coord._core.waiting import Mailbox, OneShotEvent, join
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
 logger = logging.getLogger("coord.background")
@@ -48,9 +49,15 @@ class _Task(ABC):
         error: The exception the task failed with, or None if it is running, returned or was stopped.
         outlasts_close: Whether client shutdown and process exit wait for the task indefinitely. Such a task holds a
             lock or leadership while it runs a user function, so revoking its leases early would allow a second owner.
+        grace: The seconds that a queue worker has to finish its jobs once it is stopped. Process exit waits no longer
+            than that, because unfinished jobs are redelivered. None for other tasks.
+        helpers: Further threads or asyncio tasks that the task waits for, and that therefore must not wait for it.
     """
 
     outlasts_close = False
+    grace: float | None = None
+    helpers: Collection[object] = ()
+    _ended_at = math.inf
 
     def __init__(self, backend: BackendBase, name: str) -> None:
         self.name = name
@@ -70,7 +77,15 @@ class _Task(ABC):
 
     def end(self) -> None:
         """Stop the task without waiting."""
+        self._ended_at = min(self._ended_at, time.monotonic())
         self._stop.fire()
+
+    def _grace_left(self) -> float:
+        """Return how much longer a stopped worker may take to finish its jobs."""
+        return max(0.0, self._ended_at + self.grace - time.monotonic()) if self.grace else 0.0
+
+    def _stop_timeout(self, timeout: Timeout) -> float | None:
+        return timeout_seconds(timeout, self._grace_left() + STOP_SECONDS)
 
     def _failed(self, error: BaseException) -> None:
         if isinstance(error, ClosedError) and (self._stop.fired or self._backend.closed):
@@ -89,8 +104,12 @@ class _Task(ABC):
         if self.error is not None:
             raise self.error
 
+    def _is_awaited(self) -> bool:
+        """Return whether shutdown waits for the task indefinitely."""
+        return self.outlasts_close and (self.grace is None or not is_exiting())
+
     def _log_overdue(self) -> None:
-        consequence = "; waiting for it" if self.outlasts_close else ""
+        consequence = "; waiting for it" if self._is_awaited() else ""
         logger.warning("the background task %r did not stop in time%s", self.name, consequence)
 
 
@@ -134,6 +153,7 @@ class BackgroundTask(_Task):
     def __init__(self, backend: BlockingBackend, function: TaskFunction, name: str) -> None:
         super().__init__(backend, name)
         scoped = backend.scoped(self._stop)
+        self._finished = OneShotEvent()
         self._thread = threading.Thread(target=self._run, args=(function, scoped), name=f"coord-{name}", daemon=True)
         self._thread.start()
 
@@ -142,10 +162,19 @@ class BackgroundTask(_Task):
         """Whether the task is running."""
         return self._thread.is_alive()
 
-    def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Stop the task by raising `ClosedError` in its current wait. Return whether it exited within `timeout`."""
+    def stop(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Stop the task by raising `ClosedError` in its current wait. Return whether it exited within `timeout`.
+
+        The default is two seconds, plus the grace period of a queue worker.
+        """
         self.end()
-        return self._thread is not threading.current_thread() and join(self._thread, timeout_seconds(timeout, None))
+        return not self._is_caller() and self._join(self._stop_timeout(timeout))
+
+    def _is_caller(self) -> bool:
+        return (caller := threading.current_thread()) is self._thread or caller in self.helpers
+
+    def _stop_by(self, deadline: float) -> bool:
+        return self.stop(timeout=max(self._grace_left(), deadline - time.monotonic()))
 
     def abandon(self) -> None:
         """Like `end`, but safe to call from a finalizer."""
@@ -160,7 +189,7 @@ class BackgroundTask(_Task):
             BaseException: The exception the task failed with.
         """
         if self._generation == fork.generation:
-            join(self._thread, timeout_seconds(timeout, None))
+            self._join(timeout_seconds(timeout, None))
         self._check_result()
 
     def _run(self, function: TaskFunction, backend: Backend) -> None:
@@ -168,6 +197,17 @@ class BackgroundTask(_Task):
             run_blocking(function(backend))
         except BaseException as error:  # noqa: BLE001 - the handle reports every error
             self._failed(error)
+        finally:
+            self._finished.fire()
+
+    def _join(self, timeout: float | None) -> bool:
+        # Before Python 3.13, a signal that interrupts `Thread.join` marks the thread as stopped while it still runs.
+        mailbox = Mailbox()
+        remove = self._finished.listen(mailbox.post)
+        try:
+            return not self.running or (mailbox.wait(timeout) and join(self._thread))
+        finally:
+            remove()
 
 
 class BackgroundTasks(_Tasks[BackgroundTask]):
@@ -187,8 +227,8 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
             handle.end()
         deadline = time.monotonic() + STOP_SECONDS
         for handle in handles:
-            ended = handle.stop(timeout=max(0.0, deadline - time.monotonic()))
-            if not ended and handle._thread is not threading.current_thread() and not is_exiting():
+            ended = handle._stop_by(deadline)
+            if not ended and not handle._is_caller() and not is_exiting():
                 handle._log_overdue()
         self._finish_work(deadline)
 
@@ -198,11 +238,12 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
             handle.end()
-        for handle in handles:
-            if not handle.stop(timeout=max(0.0, deadline - time.monotonic())):
-                if is_exiting():
-                    handle._log_overdue()  # otherwise `close` has logged it
-                self._backend.end_waits()
+        # Wait for all of them first: after `end_waits`, a worker can no longer acknowledge its jobs.
+        for handle in [each for each in handles if not each._stop_by(deadline)]:
+            if is_exiting():
+                handle._log_overdue()  # otherwise `close` has logged it
+            self._backend.end_waits()
+            if handle._is_awaited():
                 handle.stop(timeout=None)
 
 
@@ -234,13 +275,19 @@ class AsyncBackgroundTask(_Task, Checked):
         super().end()
         self._task.cancel()
 
-    async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Cancel the task. Return whether it finished within `timeout` seconds."""
+    async def stop(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Cancel the task. Return whether it finished within `timeout`.
+
+        The default is two seconds, plus the grace period of a queue worker.
+        """
         if self.running:
             self.end()
-            if self._task is not asyncio.current_task():
-                await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
+            if not self._is_caller():
+                await asyncio.wait([self._task], timeout=self._stop_timeout(timeout))
         return not self.running
+
+    def _is_caller(self) -> bool:
+        return (caller := asyncio.current_task()) is self._task or caller in self.helpers
 
     def abandon(self) -> None:
         """Stop the task without waiting. Safe to call from a finalizer in any thread."""
@@ -281,13 +328,13 @@ class AsyncBackgroundTasks(_Tasks[AsyncBackgroundTask]):
         self._closed = True
         # A task that closes its own client is not cancelled, since that would interrupt the close. The next time it
         # waits, it gets ClosedError.
-        caller = asyncio.current_task()
-        handles = [each for each in self._handles if each.running and each._task is not caller]
+        handles = [each for each in self._handles if each.running and not each._is_caller()]
         self._handles.clear()
         for handle in handles:
             handle.end()
         if handles:
-            await asyncio.wait([handle._task for handle in handles], timeout=STOP_SECONDS)
+            timeout = max(handle._grace_left() for handle in handles) + STOP_SECONDS
+            await asyncio.wait([handle._task for handle in handles], timeout=timeout)
         for handle in handles:
             if handle.running:
                 handle._log_overdue()

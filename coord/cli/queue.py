@@ -18,7 +18,7 @@ from coord.cli.parsing import DURATION, Group, confirm, read_stdin, yes_option
 from coord.recipes.queue.storage import DEFAULT_PRIORITY
 
 if TYPE_CHECKING:
-    from coord.types import ActiveJob, DeadJob, Queue
+    from coord.types import JobInfo, Queue
 
 app = Group(help="Add, inspect and retry the jobs of a queue.")
 
@@ -30,7 +30,7 @@ _name_argument = click.argument("name", help="Name of the queue.")
 def list_queues(options: Options) -> None:
     """List the queues with the number of jobs in each state."""
     with options.connect() as client:
-        queues = map(client.queue, client.inventory(locks=False).queues)
+        queues = [client.queue(name) for name in client.inventory(locks=False).queues]
         rows = [{"name": queue.name, "paused": queue.is_paused(), **asdict(queue.depth())} for queue in queues]
     output.records(options.json, "queues", rows, ("name", "paused", "ready", "delayed", "taken", "dead"))
 
@@ -136,8 +136,8 @@ def _queue(options: Options, name: str) -> Iterator[Queue]:
         yield client.queue(name)
 
 
-def _row(job: ActiveJob | DeadJob) -> dict[str, Any]:
-    return asdict(job) | {"value": as_text(job.value)}
+def _row(job: JobInfo) -> dict[str, Any]:
+    return asdict(job) | {"state": job.state.value, "value": as_text(job.value), "reason": job.reason}
 
 
 def _count(options: Options, verb: str, count: int) -> None:

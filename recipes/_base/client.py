@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 from coord._core.backend import Backend
@@ -21,6 +21,8 @@ class Background(Protocol):
     """A handle to a background task."""
 
     outlasts_close: bool
+    grace: float | None
+    helpers: Collection[object]
 
     @property
     def running(self) -> bool:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
+    from tenacity import RetryCallState
+
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import RecipeClient
     from coord.recipes._blocking._base.guard import Guard
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.queue.gate import QueueGate
+    from coord.recipes.queue.job import ItemT
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
@@ -512,14 +515,16 @@ class Recipes(Checked):
         self: RecipeClient,
         name: str,
         *,
+        model: type[ItemT] | None = None,
         maxsize: int = 0,
         visibility_timeout: Duration | None = None,
-        max_attempts: int | None = None,
+        max_attempts: int | None = 20,
+        backoff: Duration | Callable[[RetryCallState], float] | None = None,
         dedup_window: Duration = 300,
         gate: QueueGate | None = None,
         ttl: Duration = 10,
-        on_lost: Callable[[Job], object] | None = None,
-    ) -> Queue:
+        on_lost: Callable[[Job[Any]], object] | None = None,
+    ) -> Queue[ItemT]:
         """A durable job queue: ``with queue.take() as job: process(job.item)``.
 
         See `coord.queue`.
@@ -529,9 +534,11 @@ class Recipes(Checked):
         return Queue(
             self,
             name,
+            model=model,
             maxsize=maxsize,
             visibility_timeout=visibility_timeout,
             max_attempts=max_attempts,
+            backoff=backoff,
             dedup_window=dedup_window,
             gate=gate,
             ttl=ttl,

@@ -6,7 +6,7 @@ cannot acknowledge it while another consumer is working on it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from coord._core.backend import Backend
 from coord.errors import LeaseLost, OutcomeUnknown
@@ -14,6 +14,7 @@ from coord.ops import Delete, Get, Op, Txn
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership
+from coord.recipes.queue.failure import JobFailure
 from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import Content, QueueEntry
 
@@ -22,8 +23,8 @@ from coord.recipes.queue.storage import Content, QueueEntry
 class Claim:
     """A job that a consumer has taken.
 
-    `ack`, `nack` and `undo` return False if the job had already been lost. They may be called again after `CallTimeout`
-    or `OutcomeUnknown`.
+    `ack`, `nack` and `interrupt` return False if the job had already been lost. They may be called again after
+    `CallTimeout` or `OutcomeUnknown`.
 
     Attributes:
         place: The key of the claim and its fencing token.
@@ -40,15 +41,16 @@ class Claim:
 
     async def ack(self, deadline: float | None) -> bool:
         """Delete the job."""
-        return await self._settle(self.requeuer.keys.delete_job(self.entry.job, self.content), deadline, deletes=True)
+        return await self._settle(self.requeuer.keys.delete_job(self.entry, self.content), deadline, deletes=True)
 
-    async def nack(self, delay: float, reason: str, deadline: float | None) -> bool:
-        """Requeue the job after `delay` seconds, or mark it as dead."""
-        return await self._settle(self.requeuer.nack_ops(self.entry, delay, reason), deadline)
+    async def nack(self, failure: JobFailure, delay: float, deadline: float | None) -> bool:
+        """Record a failure, and requeue the job after `delay` seconds or mark it as dead."""
+        return await self._settle(self.requeuer.nack_ops(self.entry, failure, delay), deadline)
 
-    async def undo(self, deadline: float | None) -> bool:
-        """Requeue the job without counting this attempt."""
-        return await self._settle(self.requeuer.reset_ops(self.entry, self.entry.attempts - 1), deadline)
+    async def interrupt(self, deadline: float | None) -> bool:
+        """Requeue the job, and count this delivery as an interruption instead of an attempt."""
+        entry = replace(self.entry, attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)
+        return await self._settle(self.requeuer.return_ops(entry), deadline)
 
     async def _settle(self, ops: tuple[Op, ...], deadline: float | None, *, deletes: bool = False) -> bool:
         ticket, keys = self.place.ticket, self.requeuer.keys

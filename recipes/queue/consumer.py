@@ -2,7 +2,7 @@
 
 One transaction takes the first job and creates a claim on the consumer's lease. If there is no job, the consumer joins
 a wait queue, like the waiters of a lock. Only the first waiter watches for jobs, so a new job wakes one consumer no
-matter how many are idle. There is no polling.
+matter how many are idle. The others only check now and then that the first one is not stuck.
 """
 
 from __future__ import annotations
@@ -16,38 +16,46 @@ from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.model import EventKind, KeyValue, TxnResult, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, Compacted, CoordError, WaitTimeout
 from coord.ops import Delete, Get, Txn
-from coord.recipes._base.failures import SHUTDOWN
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, WaitQueue, election_rules, with_session
+from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, with_session
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.claim import Claim
+from coord.recipes.queue.cursor import Cursor
 from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
 from coord.recipes.queue.requeue import Requeuer
+from coord.recipes.queue.standby import Standby
 from coord.recipes.queue.storage import QueueEntry, parse_content, parse_entry, parse_ready
 
 logger = logging.getLogger("coord.queue")
 J = TypeVar("J")
 
 UNDO_SECONDS: Final = 1.0
-"""How long an interrupted `take` may delay shutdown in order to requeue its job."""
+"""How long a `take` that has timed out or was interrupted may spend on undoing its claim."""
 
 DUE_MARGIN_SECONDS: Final = 0.001
 """Added to the wait for a delayed job, because due times are stored in whole milliseconds."""
 
 
 class Consumer:
-    """Takes jobs from one queue. Thread-safe."""
+    """Takes jobs from one queue. Thread-safe.
 
-    def __init__(self, backend: Backend, head: QueueHead, requeuer: Requeuer) -> None:
+    Args:
+        backend: Sends the requests of a take.
+        head: Reads the head of the queue.
+        requeuer: Returns jobs to the queue.
+        lasting: Settles jobs and undoes claims, if `backend` belongs to a background task and stops with it.
+    """
+
+    def __init__(self, backend: Backend, head: QueueHead, requeuer: Requeuer, lasting: Backend | None = None) -> None:
         self._backend = backend
+        self._lasting = lasting or backend
         self._head = head
         self._keys = head.keys
         self._requeuer = requeuer
-        self._waiting = WaitQueue(backend, election_rules(head.keys.consumer_queue))
-        self._last_page: HeadPage | None = None  # may be stale; the transaction verifies it
-        self._claiming: set[bytes] = set()  # tickets for which a claim has been sent
+        self._standby = Standby(backend, head, requeuer)
+        self._idle_cursors: list[Cursor] = []
 
     async def take(self, options: AcquireOptions, make_job: Callable[[Claim], J]) -> J:
         """Take the first job, waiting if necessary, and return ``make_job(claim)``.
@@ -61,40 +69,48 @@ class Consumer:
         return await with_session(self._backend, options, lambda session: self._take_with(session, options, make_job))
 
     async def _take_with(self, session: Session, options: AcquireOptions, make_job: Callable[[Claim], J]) -> J:
-        retrier = options.retrier(self._backend, session)
+        retrier, cursor = options.retrier(self._backend, session), self._cursor(session)
         ticket = self._backend.ticket(session, self._keys.claims)
         try:
-            claim = await self._take_available(ticket, self._last_page, retrier)
+            claim = await self._take_available(ticket, cursor, cursor.page, retrier)
             if not isinstance(claim, Claim):
                 if not options.wait:
                     raise WaitTimeout("the call would block")
-                claim = await self._wait_for_job(ticket, options)
+                claim = await self._wait_for_job(ticket, cursor, options, retrier)
             session.check()
             job = make_job(claim)
             self._backend.hold(ticket, job)
-            return job
-        except BaseException as error:
+        except BaseException:
             try:
-                if isinstance(error, SHUTDOWN) and ticket.key in self._claiming:
-                    await self._undo_claim(ticket)
+                if cursor.pending is not None:
+                    await self._undo_claim(ticket, cursor.pending)
             finally:
                 await self._backend.withdraw(ticket)
             raise
-        finally:
-            self._claiming.discard(ticket.key)
+        cursor.pending = None
+        self._idle_cursors.append(cursor)
+        return job
 
-    async def _undo_claim(self, ticket: Ticket) -> None:
-        """Requeue the job that an interrupted `take` may have claimed, so that the attempt does not count."""
-        retrier = Retrier(self._backend, self._backend.now() + UNDO_SECONDS, ticket.session)
+    def _cursor(self, session: Session) -> Cursor:
+        """Return the cursor of the latest take, or a new one. Concurrent calls act as separate consumers."""
+        while True:
+            try:
+                cursor = self._idle_cursors.pop()
+            except IndexError:  # another thread may pop the last one after any check
+                return Cursor(session)
+            if cursor.is_current(session, self._backend.now()):
+                return cursor
+
+    async def _undo_claim(self, ticket: Ticket, job: ReadyJob) -> None:
+        """Requeue the job that a failed `take` may have claimed. Only deleting the claim would count an attempt."""
         try:
-            # Deleting a nonexistent key makes this a write, which is applied after any claim in progress.
-            found = await retrier.txn(Txn(then=(Get(ticket.key), Delete(ticket.key + b"/"))))
-            if (claim := await self._recover_claim(ticket, found, retrier)) is not None:
-                await claim.undo(retrier.deadline)
-        except (CoordError, PlaceLost) as error:
-            logger.debug("an interrupted take from queue %r may count as an attempt: %r", self._keys.queue, error)
+            await Retrier(self._lasting, self._backend.now() + UNDO_SECONDS).txn(self._head.undo_txn(ticket.key, job))
+        except CoordError as error:
+            logger.debug("a failed take from queue %r may count as an attempt: %r", self._keys.queue, error)
 
-    async def _take_available(self, ticket: Ticket, page: HeadPage | None, retrier: Retrier) -> Claim | HeadPage:
+    async def _take_available(
+        self, ticket: Ticket, cursor: Cursor, page: HeadPage | None, retrier: Retrier
+    ) -> Claim | HeadPage:
         """Take the first job, starting from a possibly stale page. Return the current page if there is no job.
 
         Each call makes at most one batch of due jobs ready before it takes one. Moving all of them would time out when
@@ -114,21 +130,30 @@ class Consumer:
                 page = await self._head.open_gate(page, retrier)
             elif not page.first_jobs:
                 page = await self._head.read(retrier)
-            elif isinstance(result := await self._try_claim(ticket, page, retrier), Claim):
+            elif isinstance(result := await self._try_claim(ticket, cursor, page, retrier), Claim):
                 return result
             else:
                 page = result
 
-    async def _try_claim(self, ticket: Ticket, page: HeadPage, retrier: Retrier) -> Claim | HeadPage:
+    async def _try_claim(self, ticket: Ticket, cursor: Cursor, page: HeadPage, retrier: Retrier) -> Claim | HeadPage:
         """Claim one of the first jobs of a page. Return the current page if that fails."""
-        self._claiming.add(ticket.key)
-        result = await retrier.claim(ticket, self._head.take_txn(ticket.key, ticket.session.lease, page))
-        self._last_page = current = self._head.parse_page(result)
-        if not result.succeeded:
-            return await self._recover_claim(ticket, result, retrier) or current
-        if (taken := self._head.parse_taken(page, result)) is None:
-            return current
-        return await self._claim(Ownership(ticket, result.header.revision), taken[0], taken[1].first, retrier)
+        position = cursor.choose(page, ticket.key, self._backend.now())
+        job = cursor.pending = page.first_jobs[position]
+        request = self._head.take_txn(ticket.key, ticket.session.lease, page, job)
+        if contended := cursor.spread > 1:  # a page in the response saves a request, but only if the claim fails
+            request = request._replace(otherwise=(*request.otherwise, *self._head.read_ops()))
+        result = await retrier.claim(ticket, request)
+        if result.succeeded:
+            cursor.won(page, position)
+            content = result.range(len(result.results) - 1).first
+            return await self._claim(Ownership(ticket, result.header.revision), job.taken, content, retrier)
+        if (claim := await self._recover_claim(ticket, result, retrier)) is not None:
+            cursor.page = None
+            return claim
+        cursor.pending = None
+        if not result.range(1).count:
+            cursor.lost(page)
+        return self._head.parse_page(result) if contended else await self._head.read(retrier)
 
     async def _recover_claim(self, ticket: Ticket, result: TxnResult, retrier: Retrier) -> Claim | None:
         """Return the claim that an earlier request created, if its response was lost."""
@@ -143,20 +168,20 @@ class Consumer:
 
     async def _claim(self, place: Ownership, entry: QueueEntry, content: KeyValue | None, retrier: Retrier) -> Claim:
         if content is not None:
-            return Claim(self._backend, self._requeuer, place, entry, parse_content(content.value))
+            return Claim(self._lasting, self._requeuer, place, entry, parse_content(content.value))
         logger.warning("removing job %r from queue %r because it has no content", entry.job, self._keys.queue)
         still_claimed = owns(place.ticket.key, place.fence)
         await retrier.txn(Txn((still_claimed,), (Delete(self._keys.taken_key(entry.job)), Delete(place.ticket.key))))
         raise PlaceLost
 
-    async def _wait_for_job(self, ticket: Ticket, options: AcquireOptions) -> Claim:
+    async def _wait_for_job(self, ticket: Ticket, cursor: Cursor, options: AcquireOptions, retrier: Retrier) -> Claim:
         """Wait to become the first idle consumer, then wait for a job."""
-        turn = await self._waiting.take(b"", options, Turn)
+        turn = await self._standby.take_with(ticket.session, b"", options, Turn)
         try:
-            retrier = options.retrier(self._backend, turn.place.ticket.session)
-            result = await self._take_available(ticket, None, retrier)
+            result = await self._take_available(ticket, cursor, None, retrier)
             while not isinstance(result, Claim):
-                result = await self._take_available(ticket, await self._wait_for_change(result, retrier), retrier)
+                page = await self._wait_for_change(result, retrier)
+                result = await self._take_available(ticket, cursor, page, retrier)
             return result
         finally:
             await self._backend.withdraw(turn.place.ticket)

@@ -37,7 +37,7 @@ class _Replacements:
 class Delivery(_Replacements, Generic[J]):
     """Base class of the blocking queue."""
 
-    _syntax = {"with_": "with", "await_": ""}  # never modified
+    _syntax = {"with_": "with", "await_": ""}
     _take: Callable[[Duration | None], J]
 
     def take(self, *, timeout: Duration | None = None) -> J:
@@ -56,7 +56,7 @@ class Delivery(_Replacements, Generic[J]):
 class AsyncDelivery(_Replacements, Generic[A]):
     """Base class of the asyncio queue."""
 
-    _syntax = {"with_": "async with", "await_": "await "}  # never modified
+    _syntax = {"with_": "async with", "await_": "await "}
     _take: Callable[[Duration | None], Coroutine[Any, Any, A]]
 
     def take(self, *, timeout: Duration | None = None) -> PendingJob[A]:

@@ -8,13 +8,14 @@ A consumer reads a page of the lowest slots. Every job beyond the page has a hig
 order is greater than the revision in that last slot. Jobs on the page whose order does not exceed that revision are
 thus known to come first. The cost does not depend on the length of the queue.
 
-One transaction tries several of these jobs in order and claims the first that is still ready; otherwise consumers with
-stale pages would keep conflicting. It fails if an earlier job has appeared since the page was read, either because it
-was requeued or because it has a higher priority.
+One transaction claims one of these jobs. It fails if that job is gone, or if an earlier job has appeared since the page
+was read, either because it was requeued or because it has a higher priority. A page therefore serves many takes.
 """
 
 from __future__ import annotations
 
+import os
+import socket
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -31,6 +32,11 @@ class ReadyJob(NamedTuple):
 
     entry: QueueEntry
     create_revision: int
+
+    @property
+    def taken(self) -> QueueEntry:
+        """The job's entry once it has been taken."""
+        return replace(self.entry, attempts=self.entry.attempts + 1)
 
 
 class HeadPage(NamedTuple):
@@ -72,18 +78,17 @@ class QueueHead:
     Attributes:
         gate_keys: The gate, and the key of the task that opens it, if any.
         page_size: Ready jobs per page.
-        candidates: Jobs that one transaction tries to claim. Each uses four of the 128 operations that etcd allows.
-        batch_size: Jobs that one transaction makes ready. This is half a page, because jobs that are moved together
+        batch_size: Jobs that one transaction enqueues or makes ready. This is half a page, because such jobs
             share their order, and are known to come first only if the page also shows a job of the next batch.
     """
 
     page_size = 32
-    candidates = 8
     batch_size = 16
 
     def __init__(self, keys: QueueKeys, gate: QueueGate | None = None) -> None:
         self.keys: Final = keys
         self._gate = gate
+        self._host = socket.gethostname()
         self.gate_keys: Final = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
 
     def read_ops(self, limit: int = 0) -> tuple[Op, ...]:
@@ -141,33 +146,41 @@ class QueueHead:
         """Open the gate unless another client has written it since the page was read."""
         return await self.write((self.gate_unchanged(page),), (Put(self.keys.gate, OPEN),), retrier)
 
-    def take_txn(self, claim: bytes, lease: int, page: HeadPage) -> Txn:
-        """Return the transaction that takes the first job of the page that is still ready, and creates `claim`.
+    def take_txn(self, claim: bytes, lease: int, page: HeadPage, job: ReadyJob) -> Txn:
+        """Return the transaction that takes a job of the page and creates `claim`. Its last result is the content.
 
-        It is safe to retry: if the claim exists, the transaction only reads it.
+        If it fails, it reads the claim and counts the job's key in ``ready/``. It is therefore safe to retry.
         """
-        keys, candidates = self.keys, page.first_jobs[: self.candidates]
-        none_requeued = Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision)
-        compares = [missing(claim), none_requeued, self.gate_unchanged(page)]
-        if priority := candidates[-1].entry.priority:
+        keys, entry = self.keys, job.taken
+        ready = keys.ready_key(entry)
+        compares: tuple[Compare, ...] = (
+            Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision),
+            missing(claim),
+            Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision),
+            self.gate_unchanged(page),
+        )
+        if entry.priority:
             # No job with a higher priority has been enqueued since the page was read.
-            end = keys.ready + b"%02x/" % priority
-            compares.append(Compare(keys.ready, Attribute.CREATE, Relation.LESS, page.revision + 1, end))
-        nested: tuple[Op, ...] = ()
-        for job in reversed(candidates):
-            nested = (_take_one(keys, claim, lease, job, nested),)
-        reads = self.read_ops()
-        return Txn(tuple(compares), (*nested, *reads), (Get(claim), *reads))
+            end = keys.ready + b"%02x/" % entry.priority
+            compares += (Compare(keys.ready, Attribute.CREATE, Relation.LESS, page.revision + 1, end),)
+        taken = entry.encode(by=claim.rpartition(b"/")[2].decode(), host=self._host, pid=os.getpid())
+        then = (
+            Delete(ready),
+            Put(keys.taken_key(entry.job), taken),
+            Put(claim, entry.job.encode(), lease),
+            Get(keys.job_key(entry.job)),
+        )
+        return Txn(compares, then, (Get(claim), Get(ready, count_only=True)))
 
-    def parse_taken(self, page: HeadPage, result: TxnResult) -> tuple[QueueEntry, RangeResult] | None:
-        """Return the entry and content of the job that `take_txn` took; None if all candidates were gone."""
-        nested = result.results[0]
-        for job in page.first_jobs[: self.candidates]:
-            assert isinstance(nested, TxnResult)
-            if nested.succeeded:
-                return _count_attempt(job.entry), nested.range(3)
-            nested = nested.results[0] if nested.results else nested
-        return None
+    def undo_txn(self, claim: bytes, job: ReadyJob) -> Txn:
+        """Return the transaction that reverts `take_txn`, whether that has been applied or is still in flight.
+
+        In the second case, writing `returned` makes it fail when it arrives.
+        """
+        keys, entry = self.keys, job.entry
+        claimed = Compare(claim, Attribute.VALUE, Relation.EQUAL, entry.job.encode())
+        revert = (Delete(claim), Delete(keys.taken_key(entry.job)), keys.put_ready(entry))
+        return Txn((claimed,), (*revert, Put(keys.returned)), (Put(keys.returned),))
 
 
 def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
@@ -177,19 +190,3 @@ def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
         last = jobs[-1].entry
         jobs = [job for job in jobs if (job.entry.priority, job.entry.order) <= (last.priority, last.slot_revision)]
     return tuple(sorted(jobs, key=lambda job: job.entry.sort_key))
-
-
-def _take_one(keys: QueueKeys, claim: bytes, lease: int, job: ReadyJob, otherwise: tuple[Op, ...]) -> Txn:
-    entry = job.entry
-    ready = keys.ready + entry.slot.encode()
-    then = (
-        Delete(ready),
-        Put(keys.taken_key(entry.job), _count_attempt(entry).encode(by=claim.rpartition(b"/")[2].decode())),
-        Put(claim, entry.job.encode(), lease),
-        Get(keys.job_key(entry.job)),
-    )
-    return Txn((Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision),), then, otherwise)
-
-
-def _count_attempt(entry: QueueEntry) -> QueueEntry:
-    return replace(entry, attempts=entry.attempts + 1)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Any, ClassVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
@@ -13,16 +14,31 @@ from coord.errors import CoordError, JobLost, LeaseLost
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.failures import SHUTDOWN
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase
+from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.claim import Claim
+from coord.recipes.queue.failure import new_failure
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    ItemT = TypeVar("ItemT", default=Any)
+else:
+    from typing import TypeVar
+
+    ItemT = TypeVar("ItemT")
+
+FREE_INTERRUPTIONS: Final = 3
+"""How many interruptions of a job are not counted. Without a limit, a job that always times out would never be dead."""
 
 
-class JobBase(GuardBase):
+class JobBase(GuardBase, Generic[ItemT]):
     """Base class of the blocking and asyncio jobs.
 
     Attributes:
         id: The ID that `put` returned.
         value: The item as bytes.
-        attempts: How many times the job has been delivered, including this time.
+        attempts: How many times the job has been delivered, including this time, but not its first three
+            interruptions.
         priority: From 0 (delivered first) to 255 (delivered last).
         put_at: The Unix time at which the job was enqueued, by the producer's clock; 0 if unknown.
     """
@@ -32,18 +48,24 @@ class JobBase(GuardBase):
     _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
     def __init__(
-        self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
+        self,
+        claim: Claim,
+        visibility_timeout: float | None,
+        backoff: Backoff,
+        on_lost: Callable[[Any], object] | None = None,
     ) -> None:
         self.id, self.attempts, self.priority = claim.entry.job, claim.entry.attempts, claim.entry.priority
         self.value, self.put_at = claim.content.value, claim.content.put_at
         self._claim = claim
+        self._backoff = backoff
         self._visibility_timeout = visibility_timeout
         super().__init__(claim.backend, claim.requeuer.keys.queue, claim.place, on_lost)
 
-    @property
-    def item(self) -> Any:
-        """The item that was enqueued: a str, bytes, or a value decoded from JSON."""
-        return self._claim.content.item
+    @cached_property
+    def item(self) -> ItemT:
+        """The item that was enqueued: an instance of the queue's model, or else a str, bytes or decoded JSON."""
+        item: ItemT = self._claim.content.item
+        return item
 
     @property
     def text(self) -> str:
@@ -79,10 +101,12 @@ class JobBase(GuardBase):
         self.check()
         self._settled(await self._claim.ack(call_deadline(self._backend, timeout)), "done")
 
-    async def _nack(self, delay: Duration, reason: str, timeout: Timeout) -> None:
+    async def _nack(self, delay: Duration | None, cause: BaseException | str, timeout: Timeout) -> None:
         self.check()
-        deadline = call_deadline(self._backend, timeout)
-        self._settled(await self._claim.nack(seconds(delay, "delay"), reason, deadline), "returned")
+        error = cause if isinstance(cause, BaseException) else None
+        wait = self._backoff.delay(self.attempts, error) if delay is None else seconds(delay, "delay")
+        failure, deadline = new_failure(self.attempts, cause), call_deadline(self._backend, timeout)
+        self._settled(await self._claim.nack(failure, wait, deadline), "returned")
 
     def _settled(self, succeeded: bool, outcome: str) -> None:
         if not succeeded:
@@ -102,24 +126,25 @@ class JobBase(GuardBase):
             await self._release()
 
     async def _fail(self, error: BaseException) -> None:
-        if _is_shutdown(error):
-            self._settled(await self._claim.undo(call_deadline(self._backend, DEFAULT)), "returned")
+        if _is_interruption(error) and self._claim.entry.interruptions < FREE_INTERRUPTIONS:
+            self._settled(await self._claim.interrupt(call_deadline(self._backend, DEFAULT)), "returned")
         else:
-            await self._nack(0, f"{type(error).__name__}: {error}"[:200], DEFAULT)
+            await self._nack(None, error, DEFAULT)
 
 
-def _is_shutdown(error: BaseException) -> bool:
+def _is_interruption(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):  # raised by the task groups of anyio and trio
-        return all(map(_is_shutdown, error.exceptions))
+        return all(map(_is_interruption, error.exceptions))
     return isinstance(error, (*SHUTDOWN, GeneratorExit))
 
 
-class AsyncJob(JobBase, AsyncGuard):
+class AsyncJob(JobBase[ItemT], AsyncGuard):
     """A job held by this consumer: ``async with queue.take() as job: process(job.item)``.
 
-    Leaving the block acknowledges the job, and an exception requeues it. A shutdown (`SystemExit`, `KeyboardInterrupt`
-    or cancellation) does not count as an attempt. A job that is garbage-collected without being acknowledged is
-    requeued, with a `RuntimeWarning`.
+    Leaving the block acknowledges the job, and an exception requeues it after the queue's backoff. A cancellation,
+    `SystemExit`, `KeyboardInterrupt` or `GeneratorExit` is an interruption: the first three requeue the job
+    immediately and do not count as attempts. A job that is garbage-collected without being acknowledged is requeued,
+    with a `RuntimeWarning`.
 
     A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`.
     """
@@ -134,12 +159,14 @@ class AsyncJob(JobBase, AsyncGuard):
         """
         await run_async(self._ack(timeout))
 
-    async def nack(self, *, delay: Duration = 0, reason: str = "rejected", timeout: Timeout = DEFAULT) -> None:
-        """Requeue the job at its original position, or mark it as dead if this was its last attempt.
+    async def nack(
+        self, *, delay: Duration | None = None, reason: str = "rejected", timeout: Timeout = DEFAULT
+    ) -> None:
+        """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
-            delay: How long to wait before redelivering the job.
-            reason: Why the attempt failed; reported by ``queue.dead()``.
+            delay: How long to wait before redelivering the job. Defaults to the queue's backoff.
+            reason: Why the attempt failed; stored with the job's failures.
             timeout: How long to wait for the server.
 
         Raises:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from coord._core.backend import Backend, Session
@@ -28,26 +28,43 @@ from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys
 EXPIRED_KEYS_PER_PUT: Final = 4
 """How many expired deduplication keys a put deletes. Each put adds only one, so they cannot accumulate."""
 
+MAX_BATCH_BYTES: Final = 512 * 1024
+"""The size of the items in one batch. Servers accept requests of up to 1.5 MiB by default."""
+
 MAX_REVISION_AGE: Final = 1.0
 """Maximum age, in seconds, of the revision in a new job's slot. An older one would put the job on every page."""
 
 
 class NewJob(NamedTuple):
-    """A job to enqueue.
+    """A job to enqueue, or a batch of jobs that differ only in their content.
 
     Attributes:
-        content: The item and its metadata.
+        contents: The items and their metadata. A job with a key or a task, or for a bounded queue, has only one.
         priority: From 0 (first) to 255 (last).
         due: The Unix time before which the job must not be delivered, if any.
         dedup_key: The quoted deduplication key, if any.
         task_key: The key of the job's task name, if any.
     """
 
-    content: Content
+    contents: Sequence[Content]
     priority: int
     due: float | None
-    dedup_key: bytes | None
-    task_key: bytes | None
+    dedup_key: bytes | None = None
+    task_key: bytes | None = None
+
+
+def batches(contents: Sequence[Content], most: int) -> Iterator[list[Content]]:
+    """Divide jobs into batches of at most `most`, each of which fits in one request."""
+    batch: list[Content] = []
+    size = 0
+    for content in contents:
+        if batch and (len(batch) == most or size + len(content.value) > MAX_BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(content)
+        size += len(content.value)
+    if batch:
+        yield batch
 
 
 class Producer:
@@ -74,8 +91,8 @@ class Producer:
         # A recent revision and when it was requested. It is tied to a session because a restored store starts over.
         self._recent: tuple[Session | None, int, float] = (None, 0, 0.0)
 
-    async def put(self, job: NewJob, options: AcquireOptions) -> str:
-        """Enqueue a job and return its ID, or the ID of the earlier job with the same deduplication key.
+    async def put(self, job: NewJob, options: AcquireOptions) -> list[str]:
+        """Enqueue a job or a batch and return the IDs, or the ID of the earlier job with the same deduplication key.
 
         Raises:
             WaitTimeout, CallTimeout: If the job was not enqueued in time.
@@ -85,14 +102,14 @@ class Producer:
             return await with_session(self._backend, options, lambda session: self._put_bounded(session, job, options))
         return await with_session(self._backend, options, lambda session: self._put(session, job, options, ()))
 
-    async def _put_bounded(self, session: Session, job: NewJob, options: AcquireOptions) -> str:
+    async def _put_bounded(self, session: Session, job: NewJob, options: AcquireOptions) -> list[str]:
         """Wait for free space, then put. Producers take turns, so that they cannot exceed the limit together."""
         retrier = options.retrier(self._backend, session)
         if job.dedup_key is not None:
             # A duplicate needs no space, and its original may be the job that fills the queue.
             original = self._original((await retrier.read(Get(self._keys.dedup_keys + job.dedup_key))).first)
             if original is not None:
-                return original
+                return [original]
         if not options.wait:
             # A non-blocking put does not wait for space, but it does wait for its turn.
             await self._wait_for_space(retrier, options)
@@ -108,23 +125,27 @@ class Producer:
         limit = WaitLimit(options.deadline, options.wait)
         await wait_for_depth(self._keys, lambda depth: depth.queued + 1 - self._maxsize, retrier, limit)
 
-    async def _put(self, session: Session, job: NewJob, options: AcquireOptions, compares: tuple[Compare, ...]) -> str:
+    async def _put(
+        self, session: Session, job: NewJob, options: AcquireOptions, compares: tuple[Compare, ...]
+    ) -> list[str]:
         retrier = options.retrier(self._backend, session)
         receipt, revision = await self._prepare(session, retrier)
         due = 0 if job.due is None else milliseconds(job.due)
         job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:x}"
-        entry = QueueEntry(job_id, job.priority, revision if job.due is None else 0, due=due)
+        # The jobs of a batch share their order, so their IDs decide.
+        ids = [f"{job_id}-{n:02x}" for n in range(len(job.contents))] if len(job.contents) > 1 else [job_id]
+        entries = [QueueEntry(each, job.priority, revision if job.due is None else 0, due=due) for each in ids]
         expired: KeyValue | None = None  # a stale deduplication key to overwrite
         while True:
             sent_at = self._backend.now()
-            result, repeated = await retrier.resolve(self._request(receipt, job, entry, compares, expired))
+            result, repeated = await retrier.resolve(self._request(receipt, job, entries, compares, expired))
             if result.succeeded or receipt.shows_applied(result.range(0).first):
                 receipt.confirm()
                 self._recent = (session, result.header.revision, sent_at)
                 if result.succeeded and job.dedup_key is not None:
                     await self._delete_expired(result.range(len(result.results) - 1).items, retrier)
                 self._receipts.idle.append(receipt)
-                return job_id
+                return [each.job for each in entries]
             not_applied = receipt.shows_not_applied(result.range(0).first)
             if repeated and not not_applied:
                 raise OutcomeUnknown("the producer's lease expired; the job may or may not have been enqueued")
@@ -136,7 +157,7 @@ class Producer:
                 # expired.
                 if not repeated:
                     self._receipts.idle.append(receipt)
-                return original
+                return [original]
             expired = found
 
     async def _prepare(self, session: Session, retrier: Retrier) -> tuple[Receipt, int]:
@@ -154,21 +175,28 @@ class Producer:
         return None if found is None or found[1] <= milliseconds(self._wall_clock()) else found[0]
 
     def _request(
-        self, receipt: Receipt, job: NewJob, entry: QueueEntry, compares: tuple[Compare, ...], expired: KeyValue | None
+        self,
+        receipt: Receipt,
+        job: NewJob,
+        entries: Sequence[QueueEntry],
+        compares: tuple[Compare, ...],
+        expired: KeyValue | None,
     ) -> Txn:
         """Return the transaction that enqueues a job. If it fails, it reads the receipt and the deduplication key."""
         keys = self._keys
-        put_entry = keys.put_ready(entry) if job.due is None else keys.put_delayed(entry, job.due)
-        then: tuple[Op, ...] = (receipt.increment(), Put(keys.job_key(entry.job), job.content.encode()), put_entry)
+        then: tuple[Op, ...] = (receipt.increment(),)
+        for entry, content in zip(entries, job.contents, strict=True):
+            put_entry = keys.put_ready(entry) if job.due is None else keys.put_delayed(entry, job.due)
+            then += (Put(keys.job_key(entry.job), content.encode()), put_entry)
         otherwise: tuple[Op, ...] = (Get(receipt.ticket.key),)
         if job.task_key is not None:
-            then += (Put(job.task_key, entry.job.encode()),)
+            then += (Put(job.task_key, entries[0].job.encode()),)
         if job.dedup_key is not None:
             now, expiries, dedup_key = self._wall_clock(), keys.dedup_expiries, keys.dedup_keys + job.dedup_key
             until = milliseconds(now + self._dedup_window)
             compares += (unchanged(dedup_key, expired),)
             then += (
-                Put(dedup_key, encode_json({"job": entry.job, "until": until})),
+                Put(dedup_key, encode_json({"job": entries[0].job, "until": until})),
                 Put(expiries + b"%016x-%s" % (until, job.dedup_key)),
                 Get(expiries, expiries + b"%016x" % milliseconds(now), limit=EXPIRED_KEYS_PER_PUT),
             )

@@ -12,12 +12,13 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from coord._core.model import KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.failure import JobFailure
 from coord.recipes.queue.head import HeadPage, QueueHead
 from coord.recipes.queue.storage import QueueEntry, parse_entry
 
@@ -42,22 +43,26 @@ class Requeuer:
         name = head.keys.queue
         self._report_foreign = cache(lambda key: logger.warning("key %r in queue %r is not a job", key, name))
 
-    def requeue_op(self, entry: QueueEntry, reason: str) -> Put:
-        """Return the operation that requeues a job, or marks it as dead after its last attempt."""
+    def fail_ops(self, entry: QueueEntry, failure: JobFailure, delay: float) -> tuple[Op, ...]:
+        """Return the operations that record a failed attempt, and requeue the job or mark it as dead.
+
+        If the job becomes ready, the transaction must also write `returned`.
+        """
+        keys, entry = self.keys, replace(entry, failures=entry.failures + 1)
         if self.max_attempts is not None and entry.attempts >= self.max_attempts:
-            return Put(self.keys.dead + entry.job.encode(), entry.encode(reason=reason))
-        return self.keys.put_ready(entry)
+            move = Put(keys.dead + entry.job.encode(), entry.encode())
+        else:
+            move = keys.put_delayed(entry, self.wall_clock() + delay) if delay else keys.put_ready(entry)
+        return (move, keys.put_failure(entry, failure))
 
-    def nack_ops(self, entry: QueueEntry, delay: float, reason: str) -> tuple[Op, ...]:
-        """Return the operations that requeue a job after a failed attempt."""
-        requeue = self.requeue_op(entry, reason)
-        if delay and requeue.key.startswith(self.keys.ready):
-            return (self.keys.put_delayed(entry, self.wall_clock() + delay),)
-        return (requeue, Put(self.keys.returned))
+    def nack_ops(self, entry: QueueEntry, failure: JobFailure, delay: float) -> tuple[Op, ...]:
+        """Return the operations that settle a failed attempt."""
+        ops = self.fail_ops(entry, failure, delay)
+        return ops if delay else (*ops, Put(self.keys.returned))
 
-    def reset_ops(self, entry: QueueEntry, attempts: int) -> tuple[Op, ...]:
-        """Return the operations that requeue a job with a lower attempt count."""
-        return (self.keys.put_ready(replace(entry, attempts=attempts)), Put(self.keys.returned))
+    def return_ops(self, entry: QueueEntry) -> tuple[Op, ...]:
+        """Return the operations that make a job ready again, at its original position."""
+        return (self.keys.put_ready(entry), Put(self.keys.returned))
 
     def has_orphans(self, page: HeadPage) -> bool:
         """Return whether a job in progress has lost its consumer.
@@ -88,8 +93,13 @@ class Requeuer:
             if parsed is None or not isinstance(parsed[1].get("by"), str):
                 self._report_foreign(item.key)
             elif (claim := self.keys.claims + b"/" + parsed[1]["by"].encode()) not in claims:
-                requeue = self.requeue_op(parsed[0], "the consumer was lost")
-                yield Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), requeue))
+                requeue = self.fail_ops(parsed[0], self._loss(*parsed), 0)
+                yield Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), *requeue))
+
+    def _loss(self, entry: QueueEntry, fields: dict[str, Any]) -> JobFailure:
+        host, pid = str(fields.get("host", "")), fields.get("pid")
+        at = round(self.wall_clock(), 3)
+        return JobFailure(entry.attempts, at, host, pid if isinstance(pid, int) else 0, "the consumer was lost")
 
     def is_due(self, page: HeadPage) -> bool:
         """Return whether a delayed job is due."""

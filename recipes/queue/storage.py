@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
-from coord._core.keys import to_bytes
 from coord._core.model import KeyValue
-from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
-from coord.recipes._base.keys import milliseconds, quoted
+from coord.recipes._base.keys import all_of, milliseconds, quoted
 from coord.recipes._base.records import PARSE_ERRORS, encode_json, none_if_invalid
+from coord.recipes.queue.failure import KEPT_FAILURES, JobFailure
 
 DEFAULT_PRIORITY: Final = 100
 
@@ -27,6 +26,7 @@ class QueueKeys:
         dead: ``dead/<id>`` exists for each job that has used all its attempts.
         taken_jobs: ``taken/job/<id>`` exists for each job in progress. It has no lease, so it outlives the consumer.
         claims: ``taken/by/...`` is the matching key on the consumer's lease.
+        failures: ``failures/<id>/<n>`` holds one of the latest failures of a job.
         consumer_queue: The wait queue of idle consumers.
         producer_queue: The wait queue of producers to a bounded queue.
         receipts: The receipts of producers.
@@ -47,6 +47,7 @@ class QueueKeys:
         self.taken: Final = self.root + b"taken/"
         self.taken_jobs: Final = self.taken + b"job/"
         self.claims: Final = self.taken + b"by"
+        self.failures: Final = self.root + b"failures/"
         self.consumer_queue: Final = self.root + b"line"
         self.producer_queue: Final = self.root + b"room"
         self.receipts: Final = self.root + b"puts"
@@ -63,26 +64,40 @@ class QueueKeys:
         """Return the key of a job in progress."""
         return self.taken_jobs + job.encode()
 
+    def ready_key(self, entry: QueueEntry) -> bytes:
+        """Return the key of a ready job."""
+        return self.ready + entry.slot.encode()
+
+    def failures_of(self, job: str) -> bytes:
+        """Return the prefix of a job's failures."""
+        return self.failures + job.encode() + b"/"
+
     def task_key(self, task: str) -> bytes:
         """Return the key that maps a task name to its job."""
         return self.root + b"tasks/" + quoted("task", task)
 
     def put_ready(self, entry: QueueEntry) -> Put:
         """Return the operation that makes a job ready. The value is empty for a new job."""
-        fields = {"order": entry.order, "due": entry.due, "tries": entry.attempts}
-        return Put(self.ready + entry.slot.encode(), encode_json(fields) if any(fields.values()) else b"")
+        fields = entry.fields
+        return Put(self.ready_key(entry), encode_json(fields) if any(fields.values()) else b"")
+
+    def put_failure(self, entry: QueueEntry, failure: JobFailure) -> Put:
+        """Return the operation that stores the failure that `entry` has just counted, in place of the oldest one."""
+        return Put(self.failures_of(entry.job) + b"%d" % (entry.failures % KEPT_FAILURES), failure._encode())
 
     def put_delayed(self, entry: QueueEntry, due: float) -> Put:
         """Return the operation that delays a job until the Unix time `due`."""
         return Put(self.delayed + b"%016x-%s" % (milliseconds(due), entry.job.encode()), entry.encode())
 
-    def delete_job(self, job: str, content: Content) -> tuple[Op, ...]:
-        """Return the operations that delete a job's content, and its task name unless a later job has reused it."""
-        task = content.metadata.get("named")
-        if not isinstance(task, str) or not task:
-            return (Delete(self.job_key(job)),)
-        names_this_job = Compare(self.task_key(task), Attribute.VALUE, Relation.EQUAL, job.encode())
-        return (Delete(self.job_key(job)), Txn((names_this_job,), (Delete(self.task_key(task)),)))
+    def delete_job(self, entry: QueueEntry, content: Content) -> tuple[Op, ...]:
+        """Return the operations that delete a job's content and failures, and its task name unless it was reused."""
+        ops: tuple[Op, ...] = (Delete(self.job_key(entry.job)),)
+        if entry.failures:
+            ops += (Delete(*all_of(self.failures_of(entry.job))),)
+        if (task := content.metadata.get("named")) and isinstance(task, str):
+            names_this_job = Compare(self.task_key(task), Attribute.VALUE, Relation.EQUAL, entry.job.encode())
+            ops += (Txn((names_this_job,), (Delete(self.task_key(task)),)),)
+        return ops
 
     @none_if_invalid
     def parse_due(self, key: bytes) -> int | None:
@@ -101,7 +116,9 @@ class QueueEntry:
         slot_revision: The revision in the job's slot. It is always less than `order`.
         order: The revision by which the job is ordered. 0 stands for the create revision of its key in ``ready/``.
         due: The time until which the job was delayed, in Unix milliseconds; 0 if it was not.
-        attempts: How many times the job has been delivered.
+        attempts: How many times the job has been delivered, not counting `interruptions`.
+        interruptions: How many deliveries were interrupted and did not count as attempts.
+        failures: How many failures have been recorded. Unlike `attempts`, it is not reset when the job is revived.
     """
 
     job: str
@@ -110,6 +127,8 @@ class QueueEntry:
     order: int = 0
     due: int = 0
     attempts: int = 0
+    interruptions: int = 0
+    failures: int = 0
 
     @property
     def slot(self) -> str:
@@ -121,15 +140,23 @@ class QueueEntry:
         """Jobs are delivered in ascending order of this key."""
         return (self.priority, self.order, self.due, self.job)
 
+    @property
+    def fields(self) -> dict[str, int]:
+        """The stored fields other than the slot."""
+        fields = {"order": self.order, "due": self.due, "tries": self.attempts}
+        if self.interruptions or self.failures:
+            fields |= {"interruptions": self.interruptions, "failures": self.failures}
+        return fields
+
     def encode(self, **extra: Any) -> bytes:
         """Return the stored value of a taken, delayed or dead job."""
-        return encode_json({"slot": self.slot, "order": self.order, "due": self.due, "tries": self.attempts, **extra})
+        return encode_json({"slot": self.slot, **self.fields, **extra})
 
 
 def _parse(slot: str, fields: dict[str, Any]) -> QueueEntry | None:
     priority, _, rest = slot.partition("/")
     revision, _, job = rest.partition("-")
-    numbers = (int(fields.get(name, 0)) for name in ("order", "due", "tries"))
+    numbers = (int(fields.get(name, 0)) for name in ("order", "due", "tries", "interruptions", "failures"))
     entry = QueueEntry(job, int(priority, 16), int(revision, 16), *numbers)
     return entry if job and entry.slot == slot else None
 
@@ -137,8 +164,9 @@ def _parse(slot: str, fields: dict[str, Any]) -> QueueEntry | None:
 @none_if_invalid
 def parse_ready(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
     """Parse a key in ``ready/``; return None if it is not a job."""
-    entry = _parse(item.key.removeprefix(keys.ready).decode("ascii"), json.loads(item.value) if item.value else {})
-    return entry and replace(entry, order=entry.order or item.create_revision)
+    fields = json.loads(item.value) if item.value else {}
+    fields["order"] = fields.get("order") or item.create_revision
+    return _parse(item.key.removeprefix(keys.ready).decode("ascii"), fields)
 
 
 @none_if_invalid
@@ -147,6 +175,14 @@ def parse_entry(value: bytes) -> tuple[QueueEntry, dict[str, Any]] | None:
     fields = json.loads(value)
     entry = _parse(fields["slot"], fields)
     return None if entry is None else (entry, fields)
+
+
+def parse_stored(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
+    """Parse the key of a job in any state; return None if it is not a job."""
+    if item.key.startswith(keys.ready):
+        return parse_ready(keys, item)
+    parsed = parse_entry(item.value)
+    return None if parsed is None else parsed[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,20 +212,6 @@ class Content:
     def encode(self) -> bytes:
         """Return the stored value: one line of JSON metadata, followed by the item."""
         return encode_json(self.metadata) + b"\n" + self.value
-
-
-def encode_item(item: object) -> tuple[bytes, str]:
-    """Return the bytes of an item and the name of its type.
-
-    Raises:
-        UsageError: If the item is not a str, bytes or JSON-serializable.
-    """
-    if isinstance(item, (str, bytes, bytearray, memoryview)):
-        return to_bytes(item), "text" if isinstance(item, str) else "bytes"
-    try:
-        return encode_json(item), "json"
-    except (TypeError, ValueError) as error:
-        raise UsageError(f"item must be a str, bytes or JSON-serializable: {error}") from error
 
 
 def parse_content(stored: bytes) -> Content:

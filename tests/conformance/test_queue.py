@@ -14,11 +14,11 @@ def wait_for_waiter(client: coord.Client, kind: str) -> None:
 
 def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, other: coord.Client) -> None:
     producer, consumer = client.queue("mail"), other.queue("mail")
-    for n in range(40):
-        producer.put(n)
+    producer.put(0)
+    producer.put_many(range(1, 40))
     producer.put("later", priority=255, delay=0.3)
     producer.put("urgent", priority=0)
-    consumer.take().nack()
+    consumer.take().nack(delay=0)
     for expected in ("urgent", *range(40), "later"):
         with consumer.take(timeout=PATIENCE) as job:
             assert job.item == expected
@@ -41,3 +41,7 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     assert again.lost.wait(PATIENCE)
     with other.queue("mail").take(timeout=PATIENCE) as last:
         assert last.attempts == 3
+        info = mail.job(last.id)
+        assert info is not None
+        assert [failure.attempt for failure in info.failures] == [1, 2]
+    assert not client.range("coord/queues/mail/failures/", prefix=True).items

@@ -72,7 +72,8 @@ def test_the_wrong_kind_of_with_says_what_to_write() -> None:
         managers = [blank(each) for each in public_classes() if issubclass(each, AbstractAsyncContextManager)]
         with closing(coord.aio.queue("jobs").take()) as job:
             managers += [coord.aio.election("a").lead(), blank(coord.aio.View).picked(), coord.aio.connect_as_default()]
-            for manager in (*managers, job):
+            managers.append(job)
+            for manager in managers:
                 assert not hasattr(manager, "__enter__")
                 with pytest.raises(WRONG_WITH, match="'async with'"), manager:
                     pass

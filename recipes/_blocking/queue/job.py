@@ -3,19 +3,25 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._blocking._base.guard import Guard
-from coord.recipes.queue.job import JobBase
+from coord.recipes.queue.job import ItemT, JobBase
+
+if TYPE_CHECKING:
+    pass
 
 
-class Job(JobBase, Guard):
+class Job(JobBase[ItemT], Guard):
     """A job held by this consumer: ``with queue.take() as job: process(job.item)``.
 
-    Leaving the block acknowledges the job, and an exception requeues it. A shutdown (`SystemExit`, `KeyboardInterrupt`
-    or cancellation) does not count as an attempt. A job that is garbage-collected without being acknowledged is
-    requeued, with a `RuntimeWarning`.
+    Leaving the block acknowledges the job, and an exception requeues it after the queue's backoff. A cancellation,
+    `SystemExit`, `KeyboardInterrupt` or `GeneratorExit` is an interruption: the first three requeue the job
+    immediately and do not count as attempts. A job that is garbage-collected without being acknowledged is requeued,
+    with a `RuntimeWarning`.
 
     A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`.
     """
@@ -30,12 +36,12 @@ class Job(JobBase, Guard):
         """
         run_blocking(self._ack(timeout))
 
-    def nack(self, *, delay: Duration = 0, reason: str = "rejected", timeout: Timeout = DEFAULT) -> None:
-        """Requeue the job at its original position, or mark it as dead if this was its last attempt.
+    def nack(self, *, delay: Duration | None = None, reason: str = "rejected", timeout: Timeout = DEFAULT) -> None:
+        """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
-            delay: How long to wait before redelivering the job.
-            reason: Why the attempt failed; reported by ``queue.dead()``.
+            delay: How long to wait before redelivering the job. Defaults to the queue's backoff.
+            reason: Why the attempt failed; stored with the job's failures.
             timeout: How long to wait for the server.
 
         Raises:

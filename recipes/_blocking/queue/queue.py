@@ -5,36 +5,45 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final, Generic
 
+from coord._core.backend import Backend
 from coord._core.callables import check_callback
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.errors import CoordError, PutIncomplete, QueueEmpty, QueueFull, UsageError, WaitTimeout
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
-from coord.recipes._base.waiting import AcquireOptions, wait_limit, wait_on
+from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_limit, wait_on
 from coord.recipes._blocking.queue.job import Job
-from coord.recipes.queue.admin import ActiveJob, DeadJob, list_active, list_dead, purge_jobs, remove_dead
+from coord.recipes.queue.admin import purge_jobs, remove_dead
+from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.delivery import Delivery
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
 from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
 from coord.recipes.queue.head import QueueHead
-from coord.recipes.queue.producer import NewJob, Producer
-from coord.recipes.queue.queue import _due_time
+from coord.recipes.queue.items import ItemModel, encode_item
+from coord.recipes.queue.job import ItemT
+from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
+from coord.recipes.queue.producer import NewJob, Producer, batches
+from coord.recipes.queue.queue import MAX_PAGE_SIZE, _new_job, logger
 from coord.recipes.queue.requeue import Requeuer
-from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, encode_item
+from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
+from coord.recipes.queue.worker import Worker
+
+if TYPE_CHECKING:
+    from tenacity import RetryCallState
 
 
-class Queue(Named, Delivery[Job]):
+class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
     """A durable job queue: ``with queue.take() as job: process(job.item)``.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. A job is redelivered unless its
@@ -42,9 +51,14 @@ class Queue(Named, Delivery[Job]):
 
     Args:
         name: The name of the queue.
+        model: The type of the items: a pydantic model, a dataclass or a TypedDict. `put` refuses an item that does not
+            fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-        max_attempts: The number of deliveries after which a job is marked as dead. None means no limit.
+        max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
+        backoff: How long a failed job waits: a duration, or one of tenacity's wait strategies. By default the delay
+            doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps
+            strict order.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
@@ -71,13 +85,15 @@ class Queue(Named, Delivery[Job]):
         client: RecipeClient,
         name: str,
         *,
+        model: type[ItemT] | None = None,
         maxsize: int = 0,
         visibility_timeout: Duration | None = None,
-        max_attempts: int | None = None,
+        max_attempts: int | None = 20,
+        backoff: Duration | Callable[[RetryCallState], float] | None = None,
         dedup_window: Duration = 300,
         gate: QueueGate | None = None,
         ttl: Duration = 10,
-        on_lost: Callable[[Job], object] | None = None,
+        on_lost: Callable[[Job[Any]], object] | None = None,
     ) -> None:
         super().__init__(client, name)
         self._ttl = ttl_seconds(ttl)
@@ -94,6 +110,8 @@ class Queue(Named, Delivery[Job]):
             raise UsageError(f"the gate would never open: it waits for {gate.count} jobs, but maxsize is {maxsize}")
         check_callback(on_lost)
         self._on_lost = on_lost
+        self._backoff = Backoff(backoff)
+        self._model = None if model is None else ItemModel(model)
         window = seconds(dedup_window, "dedup_window")
         self._keys = keys = QueueKeys(name)
         self._head = head = QueueHead(keys, gate)
@@ -103,7 +121,7 @@ class Queue(Named, Delivery[Job]):
 
     def put(
         self,
-        item: object,
+        item: ItemT,
         *,
         priority: int = DEFAULT_PRIORITY,
         delay: Duration | datetime = 0,
@@ -114,7 +132,7 @@ class Queue(Named, Delivery[Job]):
         """Enqueue an item and return its job ID.
 
         Args:
-            item: A str, bytes, or any JSON-serializable value.
+            item: An instance of the model. Without one: a str, bytes, or a JSON-serializable value with str keys.
             priority: From 0 (delivered first) to 255 (delivered last).
             delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
@@ -129,8 +147,69 @@ class Queue(Named, Delivery[Job]):
             OutcomeUnknown: If the response was lost. The job may have been enqueued.
             UsageError: If an argument is invalid.
         """
-        job = self._new_job(item, priority, delay, dedup_key, task)
-        return self._put(job, timeout)
+        job = _new_job(self._contents([item], key=dedup_key, named=task), priority, delay)._replace(
+            dedup_key=None if dedup_key is None else quoted("dedup_key", dedup_key),
+            task_key=None if task is None else self._keys.task_key(task),
+        )
+        return (self._put(job, self._put_limit(timeout)))[0]
+
+    def put_many(
+        self,
+        items: Iterable[ItemT],
+        *,
+        priority: int = DEFAULT_PRIORITY,
+        delay: Duration | datetime = 0,
+        timeout: Timeout = DEFAULT,
+    ) -> list[str]:
+        """Enqueue items in order and return their job IDs.
+
+        All items are validated first, then sent in batches. A bounded queue receives them one at a time.
+
+        Args:
+            items: The items; see `put`.
+            priority: The priority of all jobs.
+            delay: The delay of all jobs.
+            timeout: How long the whole call may take. By default, each batch has as long as a `put`.
+
+        Raises:
+            PutIncomplete: If a batch failed. The error says which items were enqueued.
+            UsageError: If an argument or an item is invalid. Nothing was enqueued.
+        """
+        if isinstance(items, (str, bytes, Mapping)):
+            raise UsageError(f"items must be an iterable of items, got {type(items).__name__}; use put() for one item")
+        job = _new_job(self._contents(items), priority, delay)
+        limit, ids = self._put_limit(timeout), list[str]()
+        for batch in batches(job.contents, 1 if self.maxsize else self._head.batch_size):
+            if timeout is DEFAULT or timeout == 0:
+                limit = self._put_limit(timeout)
+            try:
+                ids += self._put(job._replace(contents=batch), limit)
+            except CoordError as error:
+                in_doubt = 0 if error.outcome_known else len(batch)
+                text = f"{len(ids)} of {len(job.contents)} items were enqueued in queue {self.name!r}"
+                text += f", and {in_doubt} more may have been" * bool(in_doubt)
+                raise PutIncomplete(f"{text}: {error}", name=self.name, enqueued=ids, in_doubt=in_doubt) from error
+        return ids
+
+    def consume(self, handler: Callable[[Job[ItemT]], object], *, concurrency: int = 1, grace: Duration = 25) -> Worker:
+        """Return a worker that calls `handler` with each job: ``queue.consume(send, concurrency=4).run()``.
+
+        Nothing runs until you call the worker's `run` or `start`. A job is acknowledged when the handler returns. If
+        it raises, the error is logged and the job is retried. The worker continues through server outages.
+
+        Args:
+            handler: A function, which runs in a thread. With `coord.aio`, it may also be a coroutine function.
+            concurrency: How many jobs are processed at the same time.
+            grace: How long running jobs may take to finish once the worker is stopped.
+
+        Raises:
+            UsageError: If an argument is invalid.
+        """
+        if not callable(handler):
+            raise UsageError(f"{handler!r} is not a function")
+        check_callback(handler)
+        check_int(concurrency, "concurrency", minimum=1)
+        return Worker(self._client, self.name, self._taker, handler, concurrency, seconds(grace, "grace"))
 
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -143,15 +222,10 @@ class Queue(Named, Delivery[Job]):
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 
-    def __iter__(self) -> Iterator[Job]:
+    def __iter__(self) -> Iterator[Job[ItemT]]:
         """Yield jobs forever, continuing through server outages. Acknowledge each one with ``with job:``."""
-
-        @as_coroutine
-        def take() -> Job:
-            return self._take(None)
-
         while True:
-            yield run_blocking(retry_forever(self._client._backend, repr(self), take, ttl=self._ttl))
+            yield self._take_eventually(self._client._backend, self._consumer())
 
     def qsize(self) -> int:
         """Return the number of ready and delayed jobs."""
@@ -202,7 +276,38 @@ class Queue(Named, Delivery[Job]):
         page = run_blocking(self._head.read(self._retrier(timeout)))
         return not (page.gate_open or page.gate_can_open)
 
-    def in_progress(self, *, timeout: Timeout = DEFAULT) -> list[ActiveJob]:
+    def job(self, job_id: str, *, timeout: Timeout = DEFAULT) -> JobInfo | None:
+        """Return a job with its latest failures; None if it has been acknowledged or deleted.
+
+        Finding a ready or delayed job takes time in proportion to the length of the queue.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return run_blocking(find_job(self._keys, job_id, self._retrier(timeout)))
+
+    def waiting(self, *, limit: int = 100, after: str | None = None, timeout: Timeout = DEFAULT) -> JobPage:
+        """Return a page of the ready jobs in queue order. Near a page boundary, the order is approximate.
+
+        Args:
+            limit: The size of the page, from 1 to 1000.
+            after: The `cursor` of the previous page.
+            timeout: How long to wait for the server.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return self._page(self._keys.ready, limit, after, timeout)
+
+    def delayed(self, *, limit: int = 100, after: str | None = None, timeout: Timeout = DEFAULT) -> JobPage:
+        """Like `waiting`, for the jobs that are delayed or wait for a retry, ordered by due time.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return self._page(self._keys.delayed, limit, after, timeout)
+
+    def in_progress(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that consumers are processing, in the order in which they were taken.
 
         Raises:
@@ -221,7 +326,7 @@ class Queue(Named, Delivery[Job]):
         prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
         return run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
 
-    def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
+    def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that have exhausted their attempts, in queue order.
 
         Raises:
@@ -245,34 +350,56 @@ class Queue(Named, Delivery[Job]):
         """
         return run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=False))
 
-    def _new_job(
-        self, item: object, priority: int, delay: Duration | datetime, dedup_key: str | None, task: str | None
-    ) -> NewJob:
-        value, kind = encode_item(item)
-        metadata = json.loads(describe_caller(self._client)) | {"type": kind, "key": dedup_key, "named": task}
-        return NewJob(
-            Content(value, {name: field for name, field in metadata.items() if field is not None}),
-            check_int(priority, "priority", minimum=0, maximum=255),
-            _due_time(delay),
-            None if dedup_key is None else quoted("dedup_key", dedup_key),
-            None if task is None else self._keys.task_key(task),
-        )
+    def _page(self, prefix: bytes, limit: int, after: str | None, timeout: Timeout) -> JobPage:
+        check_int(limit, "limit", minimum=1, maximum=MAX_PAGE_SIZE)
+        return run_blocking(list_page(self._keys, prefix, limit, after, self._retrier(timeout)))
 
-    def _put(self, job: NewJob, timeout: Timeout) -> str:
+    def _contents(self, items: Iterable[object], **names: str | None) -> list[Content]:
+        metadata = json.loads(describe_caller(self._client)) | {name: each for name, each in names.items() if each}
+        encode = encode_item if self._model is None else self._model.encode
+        return [Content(value, metadata | {"type": kind}) for value, kind in map(encode, items)]
+
+    def _put_limit(self, timeout: Timeout) -> WaitLimit:
         if not self.maxsize:
-            deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
-            return run_blocking(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
-        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+            return WaitLimit(client_deadline(self._client, DEFAULT if timeout == 0 else timeout))
+        return wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+
+    def _put(self, job: NewJob, limit: WaitLimit) -> list[str]:
         put = self._producer().put(job, AcquireOptions(self._ttl, *limit))
+        if not self.maxsize:
+            return run_blocking(put)
         return run_blocking(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
-    def _take(self, timeout: Duration | None) -> Job:
-        make_job = partial(Job, visibility_timeout=self._visibility, on_lost=self._on_lost)
-        limit = wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
-        take = self._consumer().take(AcquireOptions(self._ttl, *limit), make_job)
-        job = run_blocking(limit.run(self._client._backend, take, self._error(QueueEmpty, "has no job available")))
-        job.extend()
-        return job
+    def _take(self, timeout: Duration | None) -> Job[ItemT]:
+        return self._take_from(self._client._backend, self._consumer(), timeout)
+
+    def _take_from(self, backend: Backend, consumer: Consumer, timeout: Duration | None) -> Job[ItemT]:
+        make_job = partial(Job, visibility_timeout=self._visibility, backoff=self._backoff, on_lost=self._on_lost)
+        limit = wait_limit(backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+        while True:
+            take = consumer.take(AcquireOptions(self._ttl, *limit), make_job)
+            job = run_blocking(limit.run(backend, take, self._error(QueueEmpty, "has no job available")))
+            job.extend()
+            try:
+                if self._model is not None:
+                    job.item = self._model.decode(job._claim.content)
+            except Exception as error:  # noqa: BLE001 - the model's validators may raise anything
+                logger.error("attempt %d of job %r in queue %r failed: %s", job.attempts, job.id, self.name, error)
+                run_blocking(job._leave(error))
+            else:
+                return job
+
+    def _take_eventually(self, backend: Backend, consumer: Consumer) -> Job[ItemT]:
+        @as_coroutine
+        def take() -> Job[ItemT]:
+            return self._take_from(backend, consumer, None)
+
+        return run_blocking(retry_forever(backend, repr(self), take, ttl=self._ttl))
+
+    def _taker(self, backend: Backend) -> Callable[[], Job[ItemT]]:
+        """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
+        consumer = Consumer(backend, self._head, self._requeuer, lasting=self._client._backend)
+        return partial(self._take_eventually, backend, consumer)
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
+import time
 from typing import Any
 
 import pytest
+import tenacity
 
 from coord import Queue, aio
-from coord.errors import JobLost, NotOwner, OutcomeUnknown
+from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEmpty
+from coord.ops import Txn
 from tests.recipes.faults import lose_responses
-from tests.recipes.queue.test_queue import drain, mail_queue
+from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
 from tests.support.direct_backend import Place
 
 
 def test_an_exception_requeues_the_job_at_its_position(place: Place) -> None:
-    mail = mail_queue(place, "0", "1")
+    mail = mail_queue(place, "0", "1", backoff=0)
     with pytest.raises(KeyError), mail.take():
         raise KeyError
     with mail.take() as job:
@@ -84,17 +89,114 @@ def test_dead_jobs_can_be_revived_or_discarded(place: Place) -> None:
     assert (drain(mail), mail.dead()) == (["a"], [])
 
 
+def fail(mail: Queue, error: BaseException) -> None:
+    with pytest.raises(type(error)), mail.take(timeout=0):
+        raise error
+
+
+def delays(place: Place, mail: Queue) -> list[float]:
+    """Fail a job until it is dead, and return how long it waited each time."""
+    found = []
+    fail(mail, KeyError())
+    while waiting := mail.delayed().jobs:
+        found.append(round(waiting[0].due_at - time.time(), 2))
+        place.clock.advance(found[-1] + 0.01)
+        place.clients[0].keep()
+        fail(mail, KeyError())
+    return found
+
+
+def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(place: Place) -> None:
+    mail = mail_queue(place, "x")
+    found = delays(place, mail)
+    limits = [min(3600, 2**n) for n in range(19)]
+    assert all(limit / 2 <= delay <= limit for delay, limit in zip(found, limits, strict=True))
+    assert len(set(found[-5:])) > 1, "no jitter"
+    assert [job.attempts for job in mail.dead()] == [20]
+
+
 @pytest.mark.parametrize(
-    "shutdown", [SystemExit(), asyncio.CancelledError(), BaseExceptionGroup("", [KeyboardInterrupt()])]
+    ("backoff", "expected"),
+    [
+        ("30s", [30, 30]),
+        (tenacity.wait_incrementing(5, 10), [5, 15]),
+        (lambda state: 7 * isinstance(state.outcome.exception(), KeyError), [7, 7]),
+    ],
 )
-def test_a_shutdown_does_not_count_as_an_attempt(place: Place, shutdown: BaseException) -> None:
+def test_the_backoff_can_be_chosen(place: Place, backoff: Any, expected: list[float]) -> None:
+    assert delays(place, mail_queue(place, "x", max_attempts=3, backoff=backoff)) == expected
+
+
+def test_a_nack_backs_off_even_if_the_strategy_fails(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+    mail = mail_queue(place, "x", backoff=lambda state: 1 / 0)
+    mail.take().nack()
+    assert mail.depth().delayed == 1
+    assert "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "interruption",
+    [SystemExit(2), asyncio.CancelledError(), GeneratorExit(), BaseExceptionGroup("", [KeyboardInterrupt()])],
+)
+def test_only_three_interruptions_are_free(place: Place, interruption: BaseException) -> None:
     mail = mail_queue(place, "first", "second", max_attempts=1)
-    with pytest.raises(type(shutdown)), mail.take():
-        raise shutdown
-    assert mail.dead() == []
-    with pytest.raises(BaseExceptionGroup), mail.take():
-        raise BaseExceptionGroup("", [KeyError(), shutdown])
-    assert [job.value for job in mail.dead()] == [b"first"]
+    for _ in range(4):
+        assert mail.dead() == []
+        fail(mail, interruption)
+    fail(mail, BaseExceptionGroup("", [KeyError(), interruption]))
+    assert [(job.value, job.attempts) for job in mail.dead()] == [(b"first", 1), (b"second", 1)]
+
+
+def test_a_job_keeps_its_last_three_failures(place: Place) -> None:
+    mail = mail_queue(place, max_attempts=4, backoff=0)
+    job_id = mail.put("x")
+    for attempt in range(4):
+        fail(mail, ValueError(f"number {attempt + 1} " + "!" * 10**6))
+    assert mail.revive(job_id)
+    place.server.revoke((lost := mail.take()).lease)
+    place.clients[0].lose()
+    assert lost.lost
+    with mail.take():
+        info = mail.job(job_id)
+    assert info is not None
+    third, fourth, crash = info.failures
+    assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
+    assert (fourth.attempt, crash.attempt, crash.error) == (4, 1, "the consumer was lost")
+    assert {(each.host, each.pid, round(each.at - time.time())) for each in info.failures} == {
+        (socket.gethostname(), os.getpid(), 0)
+    }
+    assert ", in fail\n" in fourth.traceback
+    assert len(fourth.error + fourth.traceback) <= 4500
+    assert mail.job(job_id) is None
+    assert place.server.keys(ROOT + b"failures/") == []
+
+
+def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(place: Place) -> None:
+    mail = mail_queue(place, "x", max_attempts=1)
+    for _ in range(5):
+        lose_responses(place.clients[0], True, then=lambda: place.clock.advance(3))
+        with pytest.raises((QueueEmpty, CallTimeout)):
+            mail.take(timeout=2)
+    fail(mail, SystemExit())
+    assert drain(mail) == ["x"]
+
+
+def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(place: Place) -> None:
+    mail, client = mail_queue(place, "x", max_attempts=1), place.clients[0]
+    commit, held_back = client._commit, list[Txn]()
+
+    async def delay_claim(request: Txn, *, deadline: float | None) -> Any:
+        if held_back or not request.writes:
+            return await commit(request, deadline=deadline)
+        held_back.append(request)
+        place.clock.advance(3)
+        raise OutcomeUnknown("no response")
+
+    client._commit = delay_claim  # type: ignore[method-assign]  # stands in for the network
+    with pytest.raises((QueueEmpty, CallTimeout)):
+        mail.take(timeout=2)
+    assert not place.server.txn(held_back[0]).succeeded
+    assert drain(mail) == ["x"]
 
 
 def test_an_interrupted_take_does_not_count_as_an_attempt(place: Place) -> None:

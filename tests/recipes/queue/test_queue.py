@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from coord import Queue, QueueGate, aio
-from coord.errors import CallTimeout, QueueEmpty, QueueFull, Unavailable, UsageError, WaitTimeout
+from coord.errors import CallTimeout, PutIncomplete, QueueEmpty, QueueFull, Unavailable, UsageError, WaitTimeout
 from coord.ops import Put, Txn
 from coord.recipes.queue.head import QueueHead
+from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import Place, Stuck
 
 ROOT = b"coord/queues/mail/"
@@ -207,9 +208,104 @@ def test_auto_resume_closes_the_gate_until_its_condition_holds_again(place: Plac
     assert drain(mail) == [1, 2]
 
 
+def test_put_many_keeps_the_order_and_sends_batches(place: Place) -> None:
+    mail = mail_queue(place, "first")
+    place.clients[0].requests.clear()
+    ids = mail.put_many(range(100))
+    assert len(place.clients[0].requests) == 7
+    mail.put_many([b"x" * 400_000] * 2, priority=255)
+    assert len(place.clients[0].requests) == 9
+    assert [job.id for job in mail.waiting(limit=1000).jobs[1:101]] == ids
+    assert drain(mail)[:101] == ["first", *range(100)]
+
+
+def test_put_many_says_what_was_enqueued(place: Place) -> None:
+    mail = mail_queue(place, "first")
+    with pytest.raises(UsageError):
+        mail.put_many([*range(40), {1}])
+    lose_responses(place.clients[0], True, skip=1, then=lambda: place.clock.advance(6))
+    with pytest.raises(PutIncomplete, match="16 of 40") as lost:
+        mail.put_many(range(40))
+    assert (len(lost.value.enqueued), lost.value.in_doubt, mail.qsize()) == (16, 16, 33)
+    with pytest.raises(PutIncomplete) as full:
+        mail_queue(place, maxsize=35).put_many(range(3), timeout=0)
+    assert (len(full.value.enqueued), full.value.in_doubt, type(full.value.__cause__)) == (2, 0, QueueFull)
+
+
+def test_jobs_can_be_listed_in_pages_and_read(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 2)
+    mail = mail_queue(place, max_attempts=1)
+    ids = [mail.put(n) for n in range(7)] + [mail.put(delay, delay=delay) for delay in (20, 10)]
+    mail.take().nack()
+    with mail.take() as taken:
+        jobs = [mail.job(each) for each in ids]
+    assert [job and job.state.value for job in jobs] == ["dead", "taken", *["ready"] * 5, "delayed", "delayed"]
+    assert [job and job.lease for job in jobs[:3]] == [0, taken.lease, 0]
+    first = mail.waiting(limit=3)
+    second = mail.waiting(limit=3, after=first.cursor)
+    assert (first.jobs + second.jobs, second.cursor) == (tuple(jobs[2:7]), None)
+    assert [(job.value, round(job.due_at - time.time())) for job in mail.delayed().jobs] == [(b"10", 10), (b"20", 20)]
+    assert mail.job("0") is None
+
+
+def test_a_cached_page_hides_due_and_orphaned_jobs_for_less_than_a_second(place: Place) -> None:
+    mail, other = mail_queue(place, *range(9)), mail_queue(place)
+    orphan = other.take()
+    assert drain(mail, 1) == [1]
+    place.server.revoke(orphan.lease)
+    place.clients[1].lose()
+    other.put("due", priority=0, delay=0.1)
+    place.clock.advance(0.45)
+    drain(mail, 1)
+    place.clock.advance(0.45)
+    assert drain(mail, 2) == ["due", 0]
+
+
+def test_a_single_consumer_keeps_the_order_after_a_purge(place: Place) -> None:
+    mail = mail_queue(place)
+    for _ in range(20):
+        mail.put_many(range(9))
+        assert drain(mail, 2) == [0, 1]
+        mail.purge()
+
+
+def test_a_consumer_that_has_lost_races_starves_no_job(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)  # the least fair choices
+    mail, rival, client = mail_queue(place), mail_queue(place), place.clients[0]
+    mail.put_many(range(200))
+    commit, races = client._commit, [True] * 5
+
+    async def lose_race(request: Txn, *, deadline: float | None) -> Any:
+        if request.writes and races and races.pop():
+            while place.server.create_revision(request.compares[0].key):
+                rival.take().ack()
+        return await commit(request, deadline=deadline)
+
+    client._commit = lose_race  # type: ignore[method-assign]  # stands in for the network
+    taken = drain(mail)
+    assert 0 < taken.index(min(taken)) <= 16
+    assert taken[-100:] == list(range(100, 200)), "the choice did not narrow again"
+
+
+def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(place: Place) -> None:
+    mail, producer = mail_queue(place), mail_queue(place)
+    lease = place.server.grant(0x77, 60).id
+    for number in range(3):
+        place.server.txn(Txn(then=(Put(ROOT + b"line/77-%d" % number, lease=lease),)))
+    place.clients[0].while_waiting.append(lambda: producer.put("x"))
+    mail.take(timeout=2).ack()
+    assert place.server.keys(ROOT + b"line/") == [ROOT + b"line/77-1", ROOT + b"line/77-2"]
+
+
 def test_invalid_arguments(place: Place) -> None:
     options: Any
-    for options in ({"visibility_timeout": 0}, {"max_attempts": 0}, {"gate": 3}, {"gate": QueueGate(3), "maxsize": 2}):
+    for options in (
+        {"visibility_timeout": 0},
+        {"max_attempts": 0},
+        {"gate": 3},
+        {"backoff": "x"},
+        {"gate": QueueGate(3), "maxsize": 2},
+    ):
         with pytest.raises(UsageError):
             mail_queue(place, **options)
     mail = mail_queue(place)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coord.recipes.queue.standby import CHECK_SECONDS
 from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices
 
@@ -29,10 +30,11 @@ def requests(consumers: int, *, pause: float, first: int, last: int) -> float:
 
 
 def test_with_a_backlog_a_delivery_is_two_requests() -> None:
-    assert requests(1, pause=0, first=5, last=25) == 2
+    assert requests(1, pause=0, first=5, last=25) <= 2.1  # and now and then a new page
     assert requests(3, pause=0, first=5, last=25) < 3
 
 
 @pytest.mark.parametrize(("consumers", "most"), [(1, 6), (10, 8), (100, 8)])
-def test_idle_consumers_cost_nothing(consumers: int, most: float) -> None:
-    assert requests(consumers, pause=0.3, first=5, last=25) <= most
+def test_a_new_job_does_not_wake_the_idle_consumers(consumers: int, most: float) -> None:
+    checks = (consumers - 1) * 0.3 / CHECK_SECONDS  # these depend on time, not on the number of jobs
+    assert requests(consumers, pause=0.3, first=5, last=25) <= most + checks

@@ -104,6 +104,8 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     for each in mail:
         each.nack(delay=3)
     assert_type(mail.qsize(), int)
+    assert_type(client.queue("holders", model=coord.types.OwnerInfo).take().item, coord.types.OwnerInfo)
+    mail.consume(lambda job: print(job.item["to"]), concurrency=4).start().stop()
     assert_type(mail.put(7, timeout=0), str)
     client.queue("mail", maxsize=5, gate=coord.QueueGate(3)).put(b"x", priority=5, delay="5s", dedup_key="k")
 

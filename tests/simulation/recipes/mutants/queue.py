@@ -12,8 +12,10 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missi
 from coord.recipes._base.receipts import Receipt
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue import head
+from coord.recipes.queue import job as job_module
 from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.consumer import Consumer
+from coord.recipes.queue.cursor import Cursor
 from coord.recipes.queue.gate import QueueGate
 from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
 from coord.recipes.queue.job import JobBase
@@ -29,7 +31,7 @@ from tests.simulation.recipes.simulator.world import Faults
 MUTANTS = Mutants()
 
 ALL = Faults(revoke=2)
-BACK = Shape(producers=(3,), consumers=(1, 1), moods=("ack", "nack", "drop"), work=1.0)
+BACK = Shape(producers=(3,), consumers=(1,), moods=("ack", "nack", "drop"), work=0.1)
 LATER = Shape(producers=(2,), consumers=(1, 1), moods=("ack", "later"), delays=(0.0, 5.0), work=0.0)
 DYING = Shape(producers=(2,), consumers=(1, 1), work=12.0)
 DEAD = Shape(producers=(2,), consumers=(1, 1), moods=("nack", "drop"), tries=2, work=0.0)
@@ -54,13 +56,13 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
     "done: True",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = head._take_one
+    plain = QueueHead.take_txn
 
-    def take(keys: Any, key: bytes, lease: int, job: ReadyJob, otherwise: Any) -> Txn:
-        made = plain(keys, key, lease, job, otherwise)
-        return made._replace(then=(*made.then, Delete(keys.job_key(job.entry.job))))
+    def taking(self: QueueHead, key: bytes, lease: int, page: HeadPage, job: ReadyJob) -> Txn:
+        made = plain(self, key, lease, page, job)
+        return made._replace(then=(Delete(self.keys.job_key(job.entry.job)), *made.then))
 
-    swap(stack, head, "_take_one", take)
+    swap(stack, QueueHead, "take_txn", taking)
 
 
 @mutant(
@@ -70,12 +72,13 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(consumers=(1, 1, 1), work=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = head._take_one
+    plain = QueueHead.take_txn
 
-    def take(*args: Any) -> Txn:
-        return plain(*args)._replace(compares=())
+    def taking(self: QueueHead, *args: Any) -> Txn:
+        made = plain(self, *args)
+        return made._replace(compares=made.compares[1:])
 
-    swap(stack, head, "_take_one", take)
+    swap(stack, QueueHead, "take_txn", taking)
 
 
 @mutant(
@@ -106,9 +109,10 @@ def _(stack: contextlib.ExitStack) -> None:
         ticket = backend.ticket(session, self._keys.claims)
         backend.keeper.ledger._remove(ticket)
         retrier = Retrier(backend, terms.deadline, session)
-        claimed = await self._take_available(ticket, self._last_page, retrier)
+        cursor = Cursor(session)
+        claimed = await self._take_available(ticket, cursor, None, retrier)
         if isinstance(claimed, HeadPage):
-            claimed = await self._wait_for_job(ticket, terms)
+            claimed = await self._wait_for_job(ticket, cursor, terms, retrier)
         job = own(claimed)
         backend.keeper.ledger.tickets[ticket.key] = ticket
         backend.hold(ticket, job)
@@ -153,7 +157,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "higher priority skipped",
     "a consumer with a stale page skips a new job with a higher priority",
     "was taken before",
-    Shape(producers=(3, 3), consumers=(1, 1), priorities=(1, 200), work=1.0, pause=0.7),
+    Shape(producers=(3, 3), consumers=(1, 1), priorities=(1, 200), work=0.2, pause=0.1),
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = QueueHead.take_txn
@@ -175,11 +179,37 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     plain = QueueHead.take_txn
 
-    def taking(self: QueueHead, key: bytes, lease: int, page: HeadPage) -> Txn:
-        made = plain(self, key, lease, page)
+    def taking(self: QueueHead, key: bytes, lease: int, *rest: Any) -> Txn:
+        made = plain(self, key, lease, *rest)
         return made._replace(otherwise=(Get(key + b"!"), *made.otherwise[1:]))
 
     swap(stack, QueueHead, "take_txn", taking)
+
+
+@mutant(
+    "random without a rival",
+    "a single consumer chooses among the first jobs",
+    "was taken before",
+    Shape(producers=(2,), together=3, consumers=(1,), work=0.0),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    plain = Cursor.choose
+
+    def choose(self: Cursor, *args: Any) -> int:
+        self.spread = 2
+        return plain(self, *args)
+
+    swap(stack, Cursor, "choose", choose)
+
+
+@mutant(
+    "random across priorities",
+    "a consumer that has lost a race chooses a job with a lower priority",
+    "was taken before",
+    Shape(producers=(3, 3), consumers=(1, 1, 1), priorities=(1, 200), work=0.0),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    swap(stack, Cursor, "choose", lambda self, page, seed, now: min(self.spread, len(page.first_jobs)) - 1)
 
 
 # --- waiting
@@ -253,6 +283,17 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, Claim, "_settle", settle)
 
 
+@MUTANTS.enter(
+    "undo without a claim",
+    "a cancelled take requeues a job that another consumer has taken",
+    "stands in|was interrupted",
+    at_every_step("cancel", 1, Shape(producers=(1,), together=4, consumers=(1, 1), work=0.2)),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    plain = QueueHead.undo_txn
+    swap(stack, QueueHead, "undo_txn", lambda *args: plain(*args)._replace(compares=()))
+
+
 @mutant(
     "back at the end",
     "a requeued job loses its position",
@@ -260,11 +301,12 @@ def _(stack: contextlib.ExitStack) -> None:
     BACK,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    def back(self: Requeuer, entry: QueueEntry, reason: str) -> Put:
-        fresh = replace(entry, order=0, slot_revision=entry.order)
-        return self.keys.put_ready(fresh)
+    plain = Requeuer.fail_ops
 
-    swap(stack, Requeuer, "requeue_op", back)
+    def back(self: Requeuer, entry: QueueEntry, *rest: Any) -> Any:
+        return plain(self, replace(entry, order=0, slot_revision=entry.order), *rest)
+
+    swap(stack, Requeuer, "fail_ops", back)
 
 
 @mutant(
@@ -274,14 +316,24 @@ def _(stack: contextlib.ExitStack) -> None:
     DEAD,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Requeuer.requeue_op
+    plain = Requeuer.fail_ops
 
-    def back(self: Requeuer, entry: QueueEntry, reason: str) -> Put:
+    def back(self: Requeuer, entry: QueueEntry, *rest: Any) -> Any:
         late = copy(self)
         late.max_attempts = self.max_attempts and self.max_attempts + 1
-        return plain(late, entry, reason)
+        return plain(late, entry, *rest)
 
-    swap(stack, Requeuer, "requeue_op", back)
+    swap(stack, Requeuer, "fail_ops", back)
+
+
+@mutant(
+    "interruptions are free",
+    "a job that always exits is never dead",
+    "was interrupted 4 times",
+    Shape(producers=(1,), consumers=(1,), moods=("exit",), tries=2, work=0.0),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    swap(stack, job_module, "FREE_INTERRUPTIONS", 1000)
 
 
 @mutant(
@@ -363,7 +415,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant("counts and puts", "producers that count at the same time all put", "there is room for", ROOM)
 def _(stack: contextlib.ExitStack) -> None:
-    async def put(self: Producer, session: Any, job: Any, terms: Any) -> str:
+    async def put(self: Producer, session: Any, job: Any, terms: Any) -> list[str]:
         await self._wait_for_space(Retrier(self._backend, terms.deadline, session), terms)
         return await self._put(session, job, terms, ())
 
@@ -392,7 +444,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "through a closed gate",
     "a consumer with a stale page takes a job after the gate was closed",
     "while the gate was closed",
-    Shape(producers=(6,), consumers=(1,), gate=QueueGate(), controls=2, work=1.1),
+    Shape(producers=(6,), consumers=(1,), together=4, gate=QueueGate(), controls=2, work=0.22),
 )
 def _(stack: contextlib.ExitStack) -> None:
     swap(stack, QueueHead, "gate_unchanged", lambda self, page: missing(b"none"))

@@ -17,6 +17,7 @@ from typing import Any, Final
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown
 from coord.recipes._base.waiting import AcquireOptions
+from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.gate import QueueGate
 from coord.recipes.queue.head import QueueHead
@@ -44,7 +45,7 @@ class Shape:
         consumers: Number of coroutines of each consuming client.
         call_timeout: Timeout of a take.
         work: Seconds spent on each job.
-        moods: What a consumer may do with a job: "ack", "nack", "later" or "drop".
+        moods: What a consumer may do with a job: "ack", "nack", "later", "exit" or "drop".
         tries: Maximum number of attempts, if any.
         revivals: How many dead jobs are revived or discarded.
         hold: The visibility timeout, if any.
@@ -57,7 +58,7 @@ class Shape:
         controls: How many times a controller closes and opens the gate.
         staleness: Maximum age of a producer's cached revision, in revisions.
         page: Jobs per page.
-        chain: Candidates per take.
+        together: Jobs per put.
         batch: Jobs moved per transaction.
         skew: Maximum difference between wall clocks.
     """
@@ -80,7 +81,7 @@ class Shape:
     controls: int = 0
     staleness: int = 0
     page: int = QueueHead.page_size
-    chain: int = QueueHead.candidates
+    together: int = 1
     batch: int = QueueHead.batch_size
     skew: float = 0.0
 
@@ -102,13 +103,13 @@ class QueueScenario(Scenario):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.keys = QueueKeys(QUEUE)
-        rules = Rules(shape.tries, shape.capacity, shape.skew, shape.gate)
+        rules = Rules(shape.tries, shape.capacity, shape.skew, shape.gate, sum(shape.consumers))
         self.model = QueueModel(self.keys.root, rules, self.world.clock.now)
-        self.held: list[JobBase] = []  # delivered and not yet settled
+        self.held: list[JobBase[Any]] = []  # delivered and not yet settled
         self.acking: set[str] = set()  # jobs that were acknowledged or discarded
         self.stored: dict[bytes, str] = {}  # the IDs that put returned
         self._head = QueueHead(self.keys, shape.gate)
-        self._head.page_size, self._head.candidates, self._head.batch_size = shape.page, shape.chain, shape.batch
+        self._head.page_size, self._head.batch_size = shape.page, shape.batch
         self._skews: dict[int, float] = {}
         self.world.server.listeners.append(self._commit)
         self.world.idle_checks.append(self._check_no_missed_wakeup)
@@ -143,7 +144,6 @@ class QueueScenario(Scenario):
             for position in range(count):
                 if self.shape.pause:
                     await backend.sleep(until=backend.now() + self.shape.pause)
-                value = b"%d/%d" % (number, position)
                 delay = self.shape.delays[choose(len(self.shape.delays))]
                 due = self._wall(client) + delay if delay else None
                 priority = self.shape.priorities[choose(len(self.shape.priorities))]
@@ -153,11 +153,13 @@ class QueueScenario(Scenario):
                 facts = {"key": key} if key else {}
                 if task:
                     facts["named"] = task
+                together = 1 if facts or shape.capacity else shape.together
+                values = [b"%d/%d/%d" % (number, position, each) for each in range(together)]
                 self._grow_old(producer)
                 try:
                     put = await producer.put(
                         NewJob(
-                            Content(value, facts),
+                            [Content(value, facts) for value in values],
                             priority,
                             due,
                             key.encode() if key else None,
@@ -165,7 +167,8 @@ class QueueScenario(Scenario):
                         ),
                         AcquireOptions(self.world.ttl, backend.now() + 30.0),
                     )
-                    self._was_put(value, key, put)
+                    for value, job in zip(values, put, strict=True):
+                        self._was_put(value, key, job)
                 except (TimeoutError, OutcomeUnknown):
                     self.timeouts += 1
         except (SimCancelled, ClosedError) as end:
@@ -224,7 +227,7 @@ class QueueScenario(Scenario):
             try:
                 job = await consumer.take(
                     AcquireOptions(self.world.ttl, backend.now() + self.shape.call_timeout),
-                    lambda claim: JobBase(claim, self.shape.hold),
+                    lambda claim: JobBase(claim, self.shape.hold, Backoff(0)),
                 )
             except TimeoutError:
                 self.timeouts += 1
@@ -255,7 +258,7 @@ class QueueScenario(Scenario):
         """Whether the gate is open or about to open."""
         return self.model.open or self.model.met
 
-    async def _settle(self, job: JobBase) -> None:
+    async def _settle(self, job: JobBase[Any]) -> None:
         mood = self.shape.moods[self.world.choices.number(len(self.shape.moods))]
         if mood == "ack":
             self.acking.add(job.id)
@@ -265,18 +268,22 @@ class QueueScenario(Scenario):
                 self._was_lost(job, lost)
         elif mood == "drop":
             return
+        elif mood == "exit":
+            self.held.remove(job)
+            await job._fail(SystemExit())
         else:
             self.held.remove(job)  # ownership ends when the nack is sent
             await job._nack(3.0 if mood == "later" else 0, "no luck", 20.0)
 
-    def _was_lost(self, job: JobBase, lost: CoordError) -> None:
+    def _was_lost(self, job: JobBase[Any], lost: CoordError) -> None:
         there = self.world.server.create_revision(job.key)
         if there and _proven_until(job) > self.world.clock.now() and job.lease not in self.world.revoked:
             raise Violation(f"{job!r} is there, and its consumer is told: {lost}")
 
-    def _given(self, job: JobBase) -> None:
+    def _given(self, job: JobBase[Any]) -> None:
         job.extend()
         self.entered.append(job.id)
+        self.model.jobs[job.id].received = job.key.rpartition(b"/")[2].decode()
         if self.model.jobs[job.id].value != job.value:
             raise Violation(f"{job!r} is {job.value!r}, put was {self.model.jobs[job.id].value!r}")
         if job.lease not in self.world.revoked and _proven_until(job) <= self.world.clock.now():
@@ -343,7 +350,7 @@ def _wakes_soon(program: Program, now: float) -> bool:
     return program.waiter is not None and program.waiter.until is not None and program.waiter.until < now + 0.01
 
 
-def _proven_until(job: JobBase) -> float:
+def _proven_until(job: JobBase[Any]) -> float:
     """Return the time until which the consumer believes that it holds the job."""
     session: Any = job._ownership.ticket.session
     proven: float = session.proven_until
@@ -357,8 +364,10 @@ def build(seed: int) -> QueueScenario:
         producers=chance.choice(((2,), (1, 1), (2, 2), (5,))),
         pause=chance.choice((0.0, 0.0, 2.0)),
         consumers=chance.choice(((1, 1), (2,), (1,), (1, 1, 1), (2, 1))),
-        work=chance.choice((0.0, 0.0, 1.0, 12.0)),
-        moods=chance.choice((("ack",), ("ack",), ("ack", "nack"), ("ack", "later", "drop"), ("nack", "drop", "later"))),
+        work=chance.choice((0.0, 0.0, 0.1, 1.0, 12.0)),
+        moods=chance.choice(
+            (("ack",), ("ack", "exit"), ("ack", "nack"), ("ack", "later", "drop"), ("nack", "drop", "later", "exit"))
+        ),
         tries=chance.choice((None, 3, 2)),
         revivals=chance.choice((0, 2)),
         hold=chance.choice((None, None, 6.0)),
@@ -369,7 +378,7 @@ def build(seed: int) -> QueueScenario:
         gate=chance.choice((None, None, QueueGate(count=2), QueueGate(task="start"), QueueGate())),
         staleness=chance.choice((0, 0, 3, 20)),
         page=chance.choice((QueueHead.page_size, 2, 1)),
-        chain=chance.choice((QueueHead.candidates, 2, 1)),
+        together=chance.choice((1, 1, 3)),
         batch=chance.choice((QueueHead.batch_size, 2, 1)),
         skew=chance.choice((0.0, 4.0)),
     )

@@ -3,7 +3,8 @@
 1. A job is put once and deleted once.
 2. An unfinished job is in exactly one state: ready, delayed, taken or dead.
 3. Jobs are taken by priority, then by the revision at which they became ready. Requeuing does not change this order.
-4. A job is dead after exactly the maximum number of attempts.
+   Competing consumers may take any of the first few jobs of the highest priority instead.
+4. A job is dead after exactly the maximum number of attempts. Only undone claims and three interruptions do not count.
 5. The size limit and the deduplication window are respected.
 6. No job is taken while the gate is closed, and the gate opens by itself only if its condition has held.
 7. Every claim matches a taken job.
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coord._core.model import EventKind, WatchEvent
+from coord.recipes.queue.cursor import MAX_SPREAD
 from coord.recipes.queue.gate import QueueGate
 from tests.simulation.recipes.simulator.world import Violation
 
@@ -33,12 +35,14 @@ class Rules:
         capacity: Maximum number of jobs that have never been delivered, if any.
         skew: Maximum difference between wall clocks.
         gate: The gate condition, if any.
+        consumers: The number of consumers.
     """
 
     tries: int | None = None
     capacity: int | None = None
     skew: float = 0.0
     gate: QueueGate | None = None
+    consumers: int = 1
 
 
 @dataclass(slots=True)
@@ -53,6 +57,8 @@ class JobModel:
     tries: int = 0
     places: set[str] = field(default_factory=set)
     taker: str = ""
+    received: str = ""  # the last claim that a consumer's take returned
+    interruptions: int = 0
     done: bool = False
 
     @property
@@ -139,7 +145,7 @@ class QueueModel:
             self._new(rest, value)
         elif kind == "ready":
             priority, _, slot = rest.partition("/")
-            self._ready(slot.partition("-")[2], int(priority, 16), revision)
+            self._ready(slot.partition("-")[2], int(priority, 16), revision, json.loads(value or b"{}"))
         elif kind == "later":
             due, _, name = rest.partition("-")
             self._stands(name, "later")
@@ -181,9 +187,14 @@ class QueueModel:
             raise Violation(f"job {name} in {place} was never put")
         self.jobs[name].places.add(place)
 
-    def _ready(self, name: str, priority: int, revision: int) -> None:
+    def _ready(self, name: str, priority: int, revision: int, facts: dict[str, Any]) -> None:
         self._stands(name, "ready")
         job = self.jobs[name]
+        if facts.get("tries", 0) == job.tries - 1:
+            job.tries -= 1
+            job.interruptions += job.received == job.taker
+            if job.interruptions > 3 or facts.get("interruptions", 0) != job.interruptions:
+                raise Violation(f"job {name} was interrupted {job.interruptions} times, stored is {facts}")
         if self.limit is not None and job.tries >= self.limit:
             raise Violation(f"job {name} comes back after {job.tries} tries of {self.limit}")
         job.order = job.order or revision
@@ -201,9 +212,10 @@ class QueueModel:
             raise Violation(f"job {name} was taken and is not ready")
         if not self.open:
             raise Violation(f"job {name} was taken while the gate was closed")
-        first = min(ready.values())
-        if ready[name] != first:
-            raise Violation(f"job {name} at {ready[name]} was taken before the one at {first}")
+        ahead = [place for other, place in ready.items() if (place, other) < (ready[name], name)]
+        alone = self.rules.consumers == 1 or len(self.deliveries) == 1
+        if ahead and (alone or len(ahead) >= MAX_SPREAD or min(ahead)[0] != job.priority):
+            raise Violation(f"job {name} at {ready[name]} was taken before the one at {min(ahead)}")
 
     def _delete(self, path: str) -> None:
         kind, _, rest = path.partition("/")
@@ -214,7 +226,7 @@ class QueueModel:
             name = rest if kind == "dead" else slot.partition("-")[2]
             self.jobs[name].places.discard(kind)
             if kind == "dead":
-                self.jobs[name].tries = 0  # discarded or revived
+                self.jobs[name].tries = self.jobs[name].interruptions = 0  # discarded or revived
         elif path.startswith("taken/job/"):
             job = self.jobs[path.removeprefix("taken/job/")]
             job.places.discard("taken")

@@ -1,0 +1,83 @@
+"""What a consumer remembers between takes, and how it chooses the next job.
+
+A consumer works through a cached page in order, one job per transaction. Consumers that all go for the first job would
+mostly conflict, so one that has lost a race chooses at random among the first 2, 4, ... jobs of the highest priority.
+The choice narrows again when the conflicts stop.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from typing import Final
+
+from coord._core.backend import Session
+from coord.recipes.queue.head import HeadPage, ReadyJob
+
+MAX_PAGE_AGE: Final = 0.5
+"""Seconds for which a page is reused. It does not show jobs that have been delayed or orphaned since."""
+
+MAX_SPREAD: Final = 32
+"""The most jobs that a consumer chooses among."""
+
+WINS_TO_NARROW: Final = 8
+"""After this many takes without a conflict, the choice is halved."""
+
+MAX_SKIPS: Final = 16
+"""How many times in a row a consumer may pass over the same first job."""
+
+
+@dataclass(slots=True, eq=False)
+class Cursor:
+    """One consumer's view of the head of a queue, used by one call at a time.
+
+    Attributes:
+        session: The session during which the page was read.
+        page: The latest page, without the jobs that were taken from it.
+        spread: The number of jobs to choose among.
+        pending: The job that the current call has claimed, or may have claimed.
+    """
+
+    session: Session
+    page: HeadPage | None = None
+    spread: int = 1
+    pending: ReadyJob | None = None
+    _read_at: float = 0.0
+    _wins: int = 0
+    _skipped: ReadyJob | None = None
+    _skips: int = 0
+    _random: random.Random | None = None
+
+    def is_current(self, session: Session, now: float) -> bool:
+        """Return whether the cursor may be used for another take."""
+        return session is self.session and now - self._read_at <= MAX_PAGE_AGE
+
+    def choose(self, page: HeadPage, seed: bytes, now: float) -> int:
+        """Return the position of the job to claim. `seed` must differ between consumers."""
+        if page is not self.page:
+            self._read_at = now
+        first = page.first_jobs[0]
+        if self.spread == 1 or (first == self._skipped and self._skips >= MAX_SKIPS):
+            return 0
+        self._random = self._random or random.Random(seed)
+        peers = sum(job.entry.priority == first.entry.priority for job in page.first_jobs[: self.spread])
+        return self._random.randrange(peers)
+
+    def won(self, page: HeadPage, position: int) -> None:
+        """Record that the job at `position` was claimed."""
+        jobs = page.first_jobs
+        self.page = page._replace(first_jobs=jobs[:position] + jobs[position + 1 :])
+        if position:
+            self._skips = self._skips + 1 if jobs[0] == self._skipped else 1
+            self._skipped = jobs[0]
+        self._wins += 1
+        if self._wins == WINS_TO_NARROW:
+            self.spread, self._wins = max(1, self.spread // 2), 0
+
+    def lost(self, page: HeadPage) -> None:
+        """Record that the chosen job was gone.
+
+        On a cached page, that alone is no sign of a race: the job may have been purged or taken long ago.
+        """
+        if page is not self.page or self.spread > 1:
+            self.spread, self._wins = min(MAX_SPREAD, 2 * self.spread), 0

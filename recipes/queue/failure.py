@@ -1,0 +1,62 @@
+"""The stored record of a failed attempt."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+import traceback
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from coord.recipes._base.records import encode_json, none_if_invalid
+
+KEPT_FAILURES: Final = 3
+MAX_ERROR_LENGTH: Final = 500
+MAX_TRACEBACK_LENGTH: Final = 4000
+
+
+@dataclass(frozen=True, slots=True)
+class JobFailure:
+    """One failed attempt of a job.
+
+    Attributes:
+        attempt: The number of the attempt, starting at 1.
+        at: The Unix time at which the failure was recorded.
+        host: The consumer's hostname.
+        pid: The consumer's process ID.
+        error: The exception's type and message, or the reason passed to `nack`; at most 500 characters.
+        traceback: The last 4000 characters of the traceback, without local variables; empty if nothing was raised.
+    """
+
+    attempt: int
+    at: float
+    host: str
+    pid: int
+    error: str
+    traceback: str = ""
+
+    def _encode(self) -> bytes:
+        return encode_json(asdict(self))
+
+
+def new_failure(attempt: int, cause: BaseException | str) -> JobFailure:
+    """Return the record of an attempt that has just failed in this process, with an exception or for a reason."""
+    error, trace = _describe(cause) if isinstance(cause, BaseException) else (str(cause), "")
+    at = round(time.time(), 3)
+    return JobFailure(attempt, at, socket.gethostname(), os.getpid(), error[:MAX_ERROR_LENGTH], trace)
+
+
+def _describe(error: BaseException) -> tuple[str, str]:
+    report = traceback.TracebackException.from_exception(error)  # unlike str(error), this survives a broken __str__
+    trace = "".join(line[:MAX_ERROR_LENGTH].rstrip("\n") + "\n" for line in report.format())
+    return f"{type(error).__name__}: {report}".removesuffix(": "), trace[-MAX_TRACEBACK_LENGTH:]
+
+
+@none_if_invalid
+def parse_failure(value: bytes) -> JobFailure:
+    """Parse a stored failure; return None if it is invalid."""
+    fields = json.loads(value)
+    who = (str(fields["host"]), int(fields["pid"]))
+    return JobFailure(int(fields["attempt"]), float(fields["at"]), *who, str(fields["error"]), str(fields["traceback"]))

@@ -1,0 +1,92 @@
+"""Encodes the items of jobs, and refuses those that would arrive changed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coord._core.keys import to_bytes
+from coord.errors import UsageError
+from coord.recipes._base.records import encode_json
+from coord.recipes.queue.storage import Content
+
+
+def encode_item(item: object) -> tuple[bytes, str]:
+    """Return the bytes of an item and the name of its type.
+
+    Raises:
+        UsageError: If the item is not a str, bytes or JSON-serializable, or contains a key that is not a str.
+    """
+    if isinstance(item, (str, bytes, bytearray, memoryview)):
+        return to_bytes(item), "text" if isinstance(item, str) else "bytes"
+    try:
+        encoded = encode_json(item)
+        _check_keys(item)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(f"item must be a str, bytes or JSON-serializable: {error}") from error
+    return encoded, "json"
+
+
+def _check_keys(value: object) -> None:
+    if isinstance(value, dict):
+        for key, each in value.items():
+            if not isinstance(key, str):
+                raise TypeError(f"the key {key!r} must be a str, got {type(key).__name__}")
+            _check_keys(each)
+    elif isinstance(value, (list, tuple)):
+        for each in value:
+            _check_keys(each)
+
+
+class ItemModel:
+    """Converts between the items of a typed queue and JSON.
+
+    Raises:
+        UsageError: If pydantic does not support the model.
+    """
+
+    def __init__(self, model: Any) -> None:
+        import pydantic
+
+        self._name = getattr(model, "__name__", repr(model))
+        try:
+            self._adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(model)
+        except pydantic.PydanticUserError as error:
+            raise UsageError(f"pydantic cannot validate {model!r}: {error.message}") from error
+
+    def encode(self, item: object) -> tuple[bytes, str]:
+        """Like `encode_item`, for an instance of the model or a mapping of its fields.
+
+        Raises:
+            UsageError: If the item does not fit the model, or would not be equal after decoding.
+        """
+        try:
+            value = self._adapter.validate_python(item, by_name=True)
+            encoded = self._adapter.dump_json(value, by_alias=False, round_trip=True, warnings=False)
+            decoded = self._adapter.validate_json(encoded, by_name=True)
+        except ValueError as error:
+            raise UsageError(self._misfit(error)) from None
+        kind: Any = type(value)
+        if decoded != value and kind.__eq__ is not object.__eq__:
+            text = f"this {self._name} would arrive changed; check for secrets, excluded fields, subclasses"
+            raise UsageError(f"{text} and values that do not have their declared type")
+        return encoded, "json"
+
+    def decode(self, content: Content) -> Any:
+        """Return the item of a job as an instance of the model.
+
+        Raises:
+            ValueError: If the item does not fit the model.
+        """
+        try:
+            return self._adapter.validate_json(content.value, by_name=True)
+        except ValueError as error:
+            raise ValueError(self._misfit(error)) from None
+
+    def _misfit(self, error: ValueError) -> str:
+        """Describe a validation error without the rejected values, which would end up in logs."""
+        from pydantic import ValidationError
+
+        problems = [str(error)]
+        if isinstance(error, ValidationError):
+            problems = [f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()]
+        return f"the item is not a valid {self._name}: " + "; ".join(each.removeprefix(": ") for each in problems)

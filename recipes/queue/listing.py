@@ -1,0 +1,178 @@
+"""Reads jobs without taking them."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from coord._core.model import KeyValue, TxnResult
+from coord.ops import Get, Txn
+from coord.recipes._base.keys import all_of
+from coord.recipes._base.retry import Retrier, read_keys
+from coord.recipes.queue.failure import JobFailure, parse_failure
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_content, parse_stored
+
+BATCH: Final = 32  # etcd allows 128 operations in a transaction, including nested ones
+SEARCH_BATCH: Final = 2000
+
+
+class JobState(enum.Enum):
+    """The state of a job. One whose consumer has died is READY."""
+
+    READY = "ready"
+    DELAYED = "delayed"
+    TAKEN = "taken"
+    DEAD = "dead"
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """A job as it was stored when it was read.
+
+    Attributes:
+        id: The ID that `put` returned.
+        state: The state of the job.
+        value: The encoded item.
+        priority: From 0 (delivered first) to 255 (delivered last).
+        attempts: How many times the job has been delivered, including a delivery in progress.
+        put_at: The Unix time at which the job was enqueued, by the producer's clock; 0 if unknown.
+        due_at: The Unix time at which a delayed job is due; 0 in any other state.
+        lease: The lease of a taken job's consumer; otherwise 0. The job is redelivered if the lease ends.
+        failures: The last three failures, oldest first.
+    """
+
+    id: str
+    state: JobState
+    value: bytes
+    priority: int
+    attempts: int
+    put_at: float
+    due_at: float
+    lease: int
+    failures: tuple[JobFailure, ...]
+
+    @property
+    def reason(self) -> str:
+        """Why the latest failed attempt failed; empty if none has."""
+        return self.failures[-1].error if self.failures else ""
+
+
+@dataclass(frozen=True, slots=True)
+class JobPage:
+    """One page of a list of jobs.
+
+    Attributes:
+        jobs: The jobs on this page.
+        cursor: Pass this as `after` to get the next page. None on the last page.
+    """
+
+    jobs: tuple[JobInfo, ...]
+    cursor: str | None
+
+
+async def list_page(keys: QueueKeys, prefix: bytes, limit: int, after: str | None, retrier: Retrier) -> JobPage:
+    """Return up to `limit` ready or delayed jobs whose keys follow the cursor `after`."""
+    start, end = all_of(prefix)
+    found = await retrier.read(Get(start if after is None else prefix + after.encode() + b"\0", end, limit=limit))
+    items = _in_queue_order(keys, found.items) if prefix == keys.ready else found.items
+    cursor = found.items[-1].key.removeprefix(prefix).decode(errors="replace") if found.more else None
+    return JobPage(tuple(await _describe(keys, items, {}, retrier)), cursor)
+
+
+async def list_dead(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
+    """Return the dead jobs in queue order."""
+    items = (await retrier.read(Get(*all_of(keys.dead)))).items
+    return await _describe(keys, _in_queue_order(keys, items), {}, retrier)
+
+
+async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
+    """Return the jobs that have a live consumer, in the order in which they were taken."""
+    found = await retrier.txn(Txn(then=(Get(*all_of(keys.claims + b"/")), Get(*all_of(keys.taken_jobs)))))
+    items = sorted(found.range(1).items, key=lambda item: item.create_revision)
+    return [job for job in await _describe(keys, items, _leases(found), retrier) if job.state is JobState.TAKEN]
+
+
+async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | None:
+    """Return the job with this ID, or None if there is none."""
+    direct = (Get(keys.job_key(job), count_only=True), Get(keys.taken_key(job)), Get(keys.dead + job.encode()))
+    found = await retrier.txn(Txn(then=(Get(*all_of(keys.claims + b"/")), *direct)))
+    if not found.range(1).count:
+        return None
+    item = found.range(2).first or found.range(3).first
+    for prefix in (keys.delayed, keys.ready):
+        item = item or await _search(keys, prefix, job, found.header.revision, retrier)
+    return next(iter(await _describe(keys, [item] if item else [], _leases(found), retrier)), None)
+
+
+async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retrier: Retrier) -> KeyValue | None:
+    """Scan a range that is not sorted by job ID. An index would cost every put and take another write."""
+    start, end = all_of(prefix)
+    while True:
+        found = await retrier.read(Get(start, end, limit=SEARCH_BATCH, revision=revision))
+        for item in found.items:
+            if item.key.endswith(job.encode()) and (entry := parse_stored(keys, item)) and entry.job == job:
+                return item
+        if not found.more:
+            return None
+        start = found.items[-1].key + b"\0"
+
+
+def _leases(found: TxnResult) -> dict[bytes, int]:
+    """Return the consumers' leases by job ID, from a transaction whose first result is the claims."""
+    return {claim.value: claim.lease for claim in found.range(0).items}
+
+
+def _in_queue_order(keys: QueueKeys, items: Sequence[KeyValue]) -> list[KeyValue]:
+    order = {item.key: entry.sort_key for item in items if (entry := parse_stored(keys, item))}
+    return sorted((item for item in items if item.key in order), key=lambda item: order[item.key])
+
+
+async def _describe(
+    keys: QueueKeys, items: Sequence[KeyValue], leases: Mapping[bytes, int], retrier: Retrier
+) -> list[JobInfo]:
+    """Add content and failures to the keys of jobs. Foreign keys and jobs that have finished since are left out."""
+    stored = [(item.key, entry) for item in items if (entry := parse_stored(keys, item))]
+    contents = await read_contents(keys, [entry for _, entry in stored], retrier)
+    failures = await _read_failures(keys, [entry.job for _, entry in stored if entry.failures], retrier)
+    return [
+        JobInfo(
+            id=entry.job,
+            state=_state(keys, key, claimed=entry.job.encode() in leases),
+            value=content.value,
+            priority=entry.priority,
+            attempts=entry.attempts,
+            put_at=content.put_at,
+            due_at=(keys.parse_due(key) or 0) / 1000,
+            lease=leases.get(entry.job.encode(), 0),
+            failures=failures.get(entry.job, ()),
+        )
+        for key, entry in stored
+        if (content := contents.get(entry.job)) is not None
+    ]
+
+
+def _state(keys: QueueKeys, key: bytes, *, claimed: bool) -> JobState:
+    if key.startswith(keys.delayed):
+        return JobState.DELAYED
+    if key.startswith(keys.dead):
+        return JobState.DEAD
+    return JobState.TAKEN if claimed else JobState.READY
+
+
+async def read_contents(keys: QueueKeys, entries: Sequence[QueueEntry], retrier: Retrier) -> dict[str, Content]:
+    """Return the contents of those jobs that still exist, by ID."""
+    found = await read_keys(retrier.txn, [keys.job_key(entry.job) for entry in entries])
+    return {key.removeprefix(keys.jobs).decode(): parse_content(item.value) for key, item in found.items()}
+
+
+async def _read_failures(keys: QueueKeys, jobs: Sequence[str], retrier: Retrier) -> dict[str, tuple[JobFailure, ...]]:
+    failures = {}
+    for start in range(0, len(jobs), BATCH):
+        batch = jobs[start : start + BATCH]
+        found = await retrier.txn(Txn(then=tuple(Get(*all_of(keys.failures_of(job))) for job in batch)))
+        for position, job in enumerate(batch):
+            items = sorted(found.range(position).items, key=lambda item: item.mod_revision)
+            failures[job] = tuple(filter(None, (parse_failure(item.value) for item in items)))
+    return failures

@@ -1,0 +1,63 @@
+"""Items arrive as they were sent, or are refused."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field, SecretStr
+
+from coord import Queue
+from coord.errors import UsageError
+from tests.recipes.queue.test_queue import drain, mail_queue
+from tests.support.direct_backend import Place
+
+
+@dataclass
+class Mail:
+    to: str
+    at: datetime
+    sizes: dict[int, tuple[int, int]]
+
+
+class Login(BaseModel):
+    user: str = Field(alias="userName")
+    password: SecretStr | None = None
+
+
+MAIL = Mail("alice", datetime(2026, 1, 1, tzinfo=UTC), {7: (1, 2)})
+
+
+@pytest.mark.parametrize("item", [{7: 100}, {"a": [({None: 1},)]}, {True: 1}])
+def test_keys_must_be_strings(place: Place, item: object) -> None:
+    with pytest.raises(UsageError, match="must be a str, got"):
+        mail_queue(place, item)
+
+
+@pytest.mark.parametrize("item", [MAIL, Login(userName="alice")])
+def test_a_model_restores_the_types(place: Place, item: Any) -> None:
+    assert drain(mail_queue(place, item, model=type(item))) == [item]
+
+
+def test_put_refuses_what_would_not_arrive_unchanged(place: Place) -> None:
+    with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string"):
+        mail_queue(place, {"to": 7}, model=Mail)
+    with pytest.raises(UsageError, match="would arrive changed"):
+        mail_queue(place, Login(userName="alice", password=SecretStr("x")), model=Login)
+    assert mail_queue(place).empty()
+
+
+def test_an_item_that_does_not_fit_fails_its_attempt(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+    newer = mail_queue(place, {"to": ["secret"]})
+    mail = Queue(place.client(), "mail", model=Mail)
+    mail.put(MAIL)
+    with next(iter(mail)) as job:
+        assert job.item == MAIL
+    (failed,) = mail.delayed().jobs
+    assert (failed.attempts, "not a valid Mail" in failed.reason) == (1, True)
+    assert "not a valid Mail" in caplog.text
+    assert "secret" not in caplog.text + failed.failures[0].traceback
+    place.clock.advance(2)
+    assert drain(newer) == [{"to": ["secret"]}]
