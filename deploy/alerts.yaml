@@ -61,6 +61,24 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} will soon refuse writes. Compact, delete keys, or raise the quota."
+      - alert: CoordDiskFull
+        expr: coord_disk_full{job=~".*coord.*"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full. Free some space."
+      - alert: CoordAlarm
+        expr: coord_alarm_active{job=~".*coord.*"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster rejects writes because of the alarm {{ $labels.alarm }}. Run coord doctor."
+      - alert: CoordCertificateExpiring
+        expr: coord_certificate_expiry_timestamp_seconds{job=~".*coord.*", flag!~".*crl.*"} - time() < 14 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in --{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days. Renew it."
       - alert: CoordBackupOverdue
         expr: coord_backup_age_seconds{job=~".*coord.*"} > 2 * coord_backup_interval_seconds{job=~".*coord.*"}
         for: 15m

@@ -510,13 +510,16 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         return await async_read_inventory(self._caller, self._backend, timeout, find_locks=locks)
 
-    async def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
+    async def doctor(
+        self, *, lock_graph: LockGraph | None = None, hashes: bool = True, timeout: Duration = 3
+    ) -> list[Finding]:
         """Check the cluster and the objects in it, and return any problems found, most severe first.
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
         Args:
             lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
+            hashes: Compare the members' data, which makes each of them read its whole database.
             timeout: How long to wait for each server.
 
         Raises:
@@ -525,7 +528,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         from coord._client.operations.doctor import AsyncDoctor
 
         return await AsyncDoctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(
-            lock_graph
+            lock_graph, hashes
         )
 
     @property

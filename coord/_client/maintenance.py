@@ -15,6 +15,7 @@ from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import async_in_thread
 from coord._system import files
 from coord._wire import convert, methods
+from coord.ops import Get
 
 
 class _PartialFile:
@@ -148,20 +149,40 @@ class AsyncMaintenance(Checked):
         return await self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
     async def snapshot(
-        self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None
+        self, path: str | os.PathLike[str], *, endpoint: str | None = None, stale: bool = False, timeout: Timeout = None
     ) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
 
-        ``coord snapshot restore`` and ``etcdutl`` can read the file. It is renamed into place only once it is complete.
+        It contains every write that was acknowledged before the call. ``coord snapshot restore`` and ``etcdutl`` can
+        read the file. It is renamed into place only once it is complete.
+
+        Args:
+            path: The file to write.
+            endpoint: The member to use; by default any that has a quorum.
+            stale: Save whatever the member has, for when the quorum is lost or the member is a learner.
+            timeout: Seconds for the whole operation. With None, only the wait for a quorum is limited.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError, OSError.
+            CallTimeout, Unavailable: If the member has no quorum, unless `stale` is set.
+            RequestRefused, ClosedError, OSError.
         """
+        left = self._caller.shared_timeout(timeout)
+        if not stale:
+            endpoint = await self._current_member(endpoint, DEFAULT if timeout is None else left())
         file = await async_in_thread(_PartialFile, path)
         try:
-            async for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, timeout):
+            async for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, left()):
                 await async_in_thread(file.write, chunk.blob)
             await async_in_thread(file.finish)
         finally:
             file.close()
         return file.size
+
+    async def _current_member(self, endpoint: str | None, timeout: Timeout) -> str:
+        """Return the URL of a member that has applied all acknowledged writes."""
+        left, barrier = self._caller.shared_timeout(timeout), calls.fetch(Get(b"\0"))
+        if endpoint is None:
+            await self._caller.run(barrier, left())  # fails over to a member with a quorum
+        chosen = self._caller.endpoint(endpoint)
+        await self._caller.run(barrier, left(), chosen)
+        return chosen.url

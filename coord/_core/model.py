@@ -251,6 +251,10 @@ class ServerStatus:
         errors: Errors reported by the member, such as active alarms.
         learner: True if the member does not vote.
         db_size_quota: The size limit of the database in bytes; 0 for etcd before 3.6, which does not report it.
+        coord_version: Version of coord that the server runs; empty for etcd. `version` is the etcd release it matches.
+        peer_certificate_expiry: Unix time at which the first certificate for the peer port expires; 0 without peer
+            TLS, and for etcd.
+        disk_full: True if the server's disk is full; False for etcd, which exits instead.
     """
 
     header: Header
@@ -265,6 +269,9 @@ class ServerStatus:
     errors: Sequence[str] = ()
     learner: bool = False
     db_size_quota: int = 0
+    coord_version: str = ""
+    peer_certificate_expiry: int = 0
+    disk_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from coord._core.model import (
 )
 from coord._core.ops import Join
 from coord._wire import mvcc_pb2, rpc_pb2
+from coord._wire.extensions_pb2 import StatusExtension
 from coord.errors import RequestError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Txn
 
@@ -251,6 +252,7 @@ def members(message: Any) -> tuple[ClusterMember, ...]:
 
 def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatus:
     """Convert the status of an endpoint."""
+    extension = StatusExtension.FromString(message.SerializeToString())
     return ServerStatus(
         header(message.header),
         endpoint,
@@ -264,6 +266,9 @@ def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatu
         tuple(message.errors),
         message.isLearner,
         message.dbSizeQuota,
+        extension.coord_version,
+        extension.peer_certificate_expiry,
+        extension.disk_full,
     )
 
 

@@ -9,6 +9,7 @@ import click
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Group
+from coord.errors import CallTimeout, Unavailable
 from coord.server.config.server_config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
 
 app = Group(help="Save and restore the data of a cluster.")
@@ -23,11 +24,17 @@ _skip_hash_check_option = click.option(
 
 @app.command(example="coord snapshot save backup.db")
 @_file_argument
+@click.option("--stale", is_flag=True, help="Save whatever the member has, even without a quorum.")
 @click.pass_obj
-def save(options: Options, file: Path) -> None:
-    """Save a snapshot of one member, of coord or of etcd."""
+def save(options: Options, file: Path, stale: bool) -> None:
+    """Save a snapshot with all acknowledged writes, of coord or of etcd."""
     with options.connect() as client:
-        client.maintenance.snapshot(file)
+        try:
+            client.maintenance.snapshot(file, stale=stale)
+        except (CallTimeout, Unavailable):
+            if not stale:
+                output.problem("coord snapshot save: if the quorum is lost, use --stale to save a survivor's data")
+            raise
     output.line(f"Snapshot saved at {file}")
 
 

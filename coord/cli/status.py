@@ -71,7 +71,7 @@ def _row(endpoint: str, answer: ServerStatus | CoordError) -> tuple[str, ...]:
     return (
         endpoint,
         "no" if answer.errors else "yes",
-        answer.version,
+        f"coord {answer.coord_version}" if answer.coord_version else f"etcd {answer.version}",
         f"{answer.db_size / 1e6:.1f} MB",
         leads,
         str(answer.raft_term),
@@ -89,6 +89,7 @@ def _document(endpoint: str, answer: ServerStatus | CoordError) -> dict[str, Any
         "Status": {
             "header": output.header(answer.header),
             "version": answer.version,
+            "coordVersion": answer.coord_version,
             "dbSize": answer.db_size,
             "leader": answer.leader,
             "raftIndex": answer.raft_index,

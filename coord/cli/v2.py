@@ -57,7 +57,6 @@ def _read_nodes(client: Client) -> dict[str, V2Node]:
     from coord.server.storage.backend import Bucket
 
     bucket = Bucket.V2.value.encode()
-    client.members()  # a linearizable read, after which the member has applied all acknowledged writes
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "snapshot")
         client.maintenance.snapshot(path)

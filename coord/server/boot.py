@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.rpc_pb2 import Member as MemberMessage
+from coord._wire.statuses import Status
 from coord.server.config.server_config import ServerConfig
 from coord.server.local_member import Disk, Member
 from coord.server.member.admission import Admission, Quota, max_cost
@@ -192,7 +193,7 @@ def _assemble(
             last_snapshot=recovered.mark.index,
             membership=lambda: conf_state_of(state.members.list()),
             on_snapshot=raft.snapshot_taken,
-            on_disk_full=raise_alarm,
+            on_disk_full=lambda: member.full_disk.check(),
             fatal=fatal,
         )
         directory, map_size = storage.directory, default_map_size(config.quota_bytes)
@@ -209,7 +210,7 @@ def _assemble(
         raft,
         state,
         log_writer,
-        _make_admission(config, backend, state, log_writer, disk, raise_alarm),
+        _make_admission(config, backend, state, log_writer, disk, raise_alarm, lambda: member.full_disk.rejection()),
         loop=loop,
         environment=environment,
         applied=backend.applied,
@@ -270,6 +271,7 @@ def _make_admission(
     log_writer: LogWriter,
     disk: Disk | None,
     raise_alarm: Callable[[], None],
+    no_space: Callable[[], Status],
 ) -> Admission:
     limits = Limits(config.request_timeout_s, config.max_request_bytes, slow_apply=config.warning_apply_ms / 1000)
     # Free pages do not count, because the database reuses them before growing. The file never shrinks, so a server that
@@ -281,5 +283,5 @@ def _make_admission(
         lagging=lambda: disk is not None and (disk.backend.lagging or disk.flusher.lagging),
         alarmed=partial(state.alarms.is_set, NOSPACE),
         over_quota=quota.exceeded_by if config.quota_bytes else lambda body: False,
-        on_no_space=raise_alarm,
+        no_space=no_space,
     )

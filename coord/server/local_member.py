@@ -16,6 +16,7 @@ from coord.server.member.compaction import CompactionRunner
 from coord.server.member.corruption import CorruptionCheck
 from coord.server.member.expiry import LEASE_SCAN_SECONDS, LeaseCheckpointer, LeaseExpiry, V2Expiry
 from coord.server.member.flusher import Flusher
+from coord.server.member.full_disk import FullDisk
 from coord.server.member.log_writer import LogWriter
 from coord.server.member.network import Network
 from coord.server.member.pause_detector import TICK_SECONDS, PauseDetector
@@ -73,6 +74,7 @@ class Member:
         metrics: Counters and histograms.
         clock: The clock for leases.
         network: The connections to the other members.
+        full_disk: Takes this member out of service while its disk is full.
         snapshot_sender: Sends snapshots to other members.
         snapshot_receiver: Fetches and installs snapshots from other members; None without a data directory.
     """
@@ -100,6 +102,9 @@ class Member:
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
         self._clears_alarm = False
+        self.full_disk = FullDisk(
+            replica, network, log_writer, lambda: disk is not None and disk.flusher.disk_full, self.raise_no_space_alarm
+        )
         self._reading: dict[asyncio.Task[object], asyncio.Timeout] = {}  # current users of `open_state`
         self.snapshot_sender = SnapshotSender(network, self.database_reader, lambda: backend.size_in_use)
         self.snapshot_receiver: SnapshotReceiver | None = None
@@ -149,6 +154,7 @@ class Member:
         self.network.start()
         if self._disk is not None:
             self._disk.flusher.start()
+        self.full_disk.check()  # catching up could use up the space that is reserved for the log
         await self.replica.start()
         if self.snapshot_receiver is not None:
             self.snapshot_receiver.discard_leftover()
@@ -300,6 +306,7 @@ class Member:
         for watcher in self.state.v2.history.watchers:
             self.state.v2.history.cancel(watcher)
         await self._corruption.stop()
+        await self.full_disk.stop()
         await self.replica.stop(grace)
 
     async def stop(self) -> None:
@@ -333,10 +340,9 @@ class Member:
         return any(alarm.memberID == self.identity.member_id for alarm in self.state.alarms.get(NOSPACE))
 
     def _has_room(self) -> bool:
-        """Return whether flushes succeed and a tenth of the quota is free, so that the alarm will not recur soon."""
+        """Return whether a tenth of the quota is free, so that the alarm will not recur soon."""
         quota = self.config.quota_bytes
-        full = self._disk is not None and self._disk.flusher.disk_full
-        return not full and (not quota or 10 * self.backend.size_in_use < 9 * quota)
+        return not quota or 10 * self.backend.size_in_use < 9 * quota
 
     def _stop_timers(self) -> None:
         for timer in self._timers:
@@ -344,8 +350,9 @@ class Member:
 
     def _maintain(self) -> None:
         self._log_writer.maintain()
-        if self._log_writer.low_space:
-            self.raise_no_space_alarm()
+        self.full_disk.clear_alarms_of_removed_members()
+        if self.full_disk.is_full:
+            self.full_disk.check()
         elif self._clears_alarm and self._has_alarm() and self._has_room():
             _log.info("space is available again; accepting writes")
             self._alarm.deactivate()

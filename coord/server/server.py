@@ -40,6 +40,7 @@ from coord.server.runtime.timers import Periodic
 from coord.server.snapshot.backup import Backups
 from coord.server.transport import listeners
 from coord.server.transport.certificates import Certificates
+from coord.server.transport.expiry import CHECK_SECONDS, CertificateExpiry
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.grpc_server import GrpcServer, report_failure
 from coord.server.transport.handler_table import Row, Table
@@ -127,6 +128,7 @@ class Server:
         self._timers: list[Periodic] = []
         self._leaderless_checks = 0
         self._backups: Backups | None = None
+        self._expiry = CertificateExpiry(config)
         self._owners: LeaseOwners | None = None
         self._prober: asyncio.Task[None] | None = None
         self._serving_clients = asyncio.Event()
@@ -189,6 +191,7 @@ class Server:
             http_urls = [parse_url(url) for url in (*config.listen_client_http_urls, *config.listen_metrics_urls)]
             add_certificates(config)
             certificates = Certificates(config.client_security, config.tls)
+            self._expiry.check()
             self._tokens = JsonWebTokens(config.auth_token) if config.auth_token.startswith("jwt") else None
             for url in (*urls, *http_urls):
                 # Report these errors before the data is recovered, which may take a while.
@@ -200,7 +203,7 @@ class Server:
             self._member = open_member(
                 config, loop, environment=self._environment, memory=self._memory, joining=joining, on_fatal=self.fail
             )
-            self._backups = Backups(config, self._member.identity.member_id, self._member.open_state)
+            self._backups = Backups(self._member)
             self._table = self._make_table(self._member)
             http, metrics = self._http_handlers(self._member, self._table, self._backups)
             self._grpc = self._make_grpc(self._table, None if config.listen_client_http_urls else http)
@@ -242,7 +245,7 @@ class Server:
             *ConcurrencyApi(kv, leases, member.state.watch_hub, authenticator.identify_first).rows(),
             *AuthApi(replica, tokens, self._passwords).rows(),
             *ClusterApi(member).rows(),
-            *MaintenanceApi(member, quota_bytes=config.quota_bytes).rows(),
+            *MaintenanceApi(member, quota_bytes=config.quota_bytes, expiry=self._expiry).rows(),
             *self.health.rows(),
         ]
         table = Table(
@@ -256,11 +259,18 @@ class Server:
             # With authentication disabled, the table has no authorizer, so calls have no extra overhead.
             table.authorizer = authenticator if users.enabled else None
 
+        member.full_disk.on_change = partial(self._update_service, member, table)
         users.on_switch.append(switch_auth)
         switch_auth()
         if self._customize_table is not None:
             self._customize_table(table)
         return table
+
+    def _update_service(self, member: Member, table: Table) -> None:
+        table.out_of_service = member.full_disk.out_of_service
+        self.health.set_serving(self.started and table.serving and not table.out_of_service)
+        if table.out_of_service:
+            table.end_streams(statuses.STOPPED)
 
     def _make_grpc(self, table: Table, http: Handler | None) -> GrpcServer:
         config = self.config
@@ -280,7 +290,7 @@ class Server:
     def _http_handlers(self, member: Member, table: Table, backups: Backups) -> tuple[Handler, Handler]:
         """Return the HTTP/1.1 handlers for client addresses and for metrics addresses."""
         config = self.config
-        access, pages = Access.of(config), Pages(member, table, backups, self._serving_clients)
+        access, pages = Access.of(config), Pages(member, table, backups, self._expiry, self._serving_clients)
         handler_failed = partial(report_failure, table, self._handler_failed)
         gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=handler_failed)
         v3, v2 = gateway.handle if config.enable_grpc_gateway else None, V2Api(member, table, self._passwords).handle
@@ -294,7 +304,7 @@ class Server:
         if not urls:
             return
         security, strict = self.config.peer_security, self.config.strict_reconfig_check
-        service = PeerService(member.replica, network, member.snapshot_sender, strict=strict)
+        service = PeerService(member.replica, network, member.snapshot_sender, member.full_disk, strict=strict)
         max_bytes = self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN
         self._peers = GrpcServer(
             Table(service.rows()),
@@ -326,7 +336,7 @@ class Server:
 
     def _announce(self) -> None:
         member = self.member
-        self.health.set_serving(True)
+        self.health.set_serving(not member.full_disk.out_of_service)
         _log.info(
             "published local member to cluster through raft",
             **{"local-member-id": f"{member.identity.member_id:x}", "cluster-id": f"{member.identity.cluster_id:x}"},
@@ -340,17 +350,13 @@ class Server:
     def _start_timers(self, loop: asyncio.AbstractEventLoop) -> None:
         config, member = self.config, self.member
         now = self._environment.monotonic
-        policy = make_compaction_policy(*config.history, now(), member.state.revision)
+        policy = make_compaction_policy(config, now(), member.state, lambda: member.backend.size_in_use)
         if policy is not None:
-            compactor = AutoCompactor(policy, lambda: member.state.revision, member.replica.propose, now)
-
-            def compact() -> None:
-                if member.replica.is_leader:
-                    compactor.check()
-
-            self._timers.append(Periodic(loop, policy.interval_s, compact, self.fail))
+            compactor = AutoCompactor(policy, member.replica, now)
+            self._timers.append(Periodic(loop, policy.interval_s, compactor.check, self.fail))
         election_s = config.election_timeout_ms / 1000
         self._timers.append(Periodic(loop, election_s, self._check_leader, self.fail))
+        self._timers.append(Periodic(loop, CHECK_SECONDS, self._expiry.check, self.fail))
         if config.idle_stop_s > 0:
             every = min(config.idle_stop_s / _IDLE_CHECKS, _IDLE_CHECK_MAX_S)
             self.idle_since = time.monotonic()

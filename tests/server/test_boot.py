@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import shutil
+import zlib
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -278,6 +279,26 @@ def test_the_database_of_another_member_is_refused(tmp_path: Path) -> None:
             open_member(config(tmp_path / "one"), asyncio.get_running_loop())
 
     run(check)
+
+
+def test_a_refused_start_leaves_the_log_unchanged(tmp_path: Path) -> None:
+    async def write() -> None:
+        member = await started(config(tmp_path))
+        await put(member, b"k", b"v" * 4096)
+        await member.stop()
+
+    def checksums() -> dict[Path, int]:
+        return {path: zlib.crc32(path.read_bytes()) for path in tmp_path.glob("data/member/wal/*")}
+
+    run(write)
+    [segment] = tmp_path.glob("data/member/wal/*.wal")
+    with segment.open("r+b") as file:  # the last write now looks torn, but the database has it
+        file.seek((file.read(1 << 16).index(b"v" * 4096) // 512 + 1) * 512)
+        file.write(bytes(512))
+    before = checksums()
+    with pytest.raises(BootRefused, match="acknowledged writes are missing"):
+        run(write)
+    assert checksums() == before
 
 
 def test_a_lost_database_is_rebuilt_from_a_log_that_reaches_back_to_the_start(tmp_path: Path) -> None:

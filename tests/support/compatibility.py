@@ -31,7 +31,8 @@ The gRPC health service, error messages and error codes also match etcd's.
 
 RangeStream and Snapshot differ because the number of concurrent calls per connection is limited. Connections also have
 [other limits](server-behavior.md#connections) that etcd does not have. Defragment is rejected while the member is
-sending a snapshot. The other differences are [below](#all-differences).
+sending a snapshot. Status adds coord's version, the expiry of the peer certificates and whether the disk is full, in
+fields that other clients skip. The other differences are [below](#all-differences).
 
 ## HTTP
 
@@ -53,6 +54,16 @@ Different:
 Flags are also accepted with the `experimental-` prefix. The hidden flags of etcd 0.4, which etcd ignores, are not.
 
 [Server flags](server-flags.md) describes each flag.
+
+## Disks and certificates
+
+| Case | coord | etcd | Reason |
+|---|---|---|---|
+| One member's disk is full | It leaves service and returns with space | It exits | No operator is needed |
+| A member with an alarm is removed | Its alarm is cleared | The alarm stays | It would block all writes |
+| A revocation list is unreadable | The start fails | Connections fail | The error is found sooner |
+| A peer's address is checked | Cached addresses first | Reverse lookup first | DNS may be slow |
+| An `ETCD_` variable is unknown | Its name is logged | Its value is logged too | It may be a secret |
 
 ## All differences
 
@@ -102,6 +113,8 @@ _SUPPORT = {
 _EXPLAINED_IN_TEXT = (DEFRAGMENT, KV_RANGE_STREAM, SNAPSHOT)
 _DIFFERENT_FLAGS = {
     **dict.fromkeys(("cors", "host-whitelist", "enable-v2"), "a different default on loopback addresses"),
+    "auto-compaction-retention": "[compacts by default](../operations/server.md#keep-the-database-small), so that the "
+    "history cannot fill the quota; etcd keeps everything. Explicit values mean the same",
     "max-concurrent-streams": "10,000 by default, whereas etcd has no limit",
     **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
     "warning-unary-request-duration": "similar slow calls to one method are logged at most ten times a second",

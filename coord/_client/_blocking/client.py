@@ -440,13 +440,16 @@ class Client(ClientBase, Recipes):
 
         return read_inventory(self._caller, self._backend, timeout, find_locks=locks)
 
-    def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
+    def doctor(
+        self, *, lock_graph: LockGraph | None = None, hashes: bool = True, timeout: Duration = 3
+    ) -> list[Finding]:
         """Check the cluster and the objects in it, and return any problems found, most severe first.
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
         Args:
             lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
+            hashes: Compare the members' data, which makes each of them read its whole database.
             timeout: How long to wait for each server.
 
         Raises:
@@ -454,7 +457,7 @@ class Client(ClientBase, Recipes):
         """
         from coord._client._blocking.operations.doctor import Doctor
 
-        return Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(lock_graph)
+        return Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(lock_graph, hashes)
 
     @property
     def lease(self) -> Leases:

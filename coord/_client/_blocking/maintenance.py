@@ -15,6 +15,7 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
+from coord.ops import Get
 
 
 class Maintenance(Checked):
@@ -122,19 +123,41 @@ class Maintenance(Checked):
         """
         return self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
-    def snapshot(self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None) -> int:
+    def snapshot(
+        self, path: str | os.PathLike[str], *, endpoint: str | None = None, stale: bool = False, timeout: Timeout = None
+    ) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
 
-        ``coord snapshot restore`` and ``etcdutl`` can read the file. It is renamed into place only once it is complete.
+        It contains every write that was acknowledged before the call. ``coord snapshot restore`` and ``etcdutl`` can
+        read the file. It is renamed into place only once it is complete.
+
+        Args:
+            path: The file to write.
+            endpoint: The member to use; by default any that has a quorum.
+            stale: Save whatever the member has, for when the quorum is lost or the member is a learner.
+            timeout: Seconds for the whole operation. With None, only the wait for a quorum is limited.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError, OSError.
+            CallTimeout, Unavailable: If the member has no quorum, unless `stale` is set.
+            RequestRefused, ClosedError, OSError.
         """
+        left = self._caller.shared_timeout(timeout)
+        if not stale:
+            endpoint = self._current_member(endpoint, DEFAULT if timeout is None else left())
         file = in_thread(_PartialFile, path)
         try:
-            for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, timeout):
+            for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, left()):
                 in_thread(file.write, chunk.blob)
             in_thread(file.finish)
         finally:
             file.close()
         return file.size
+
+    def _current_member(self, endpoint: str | None, timeout: Timeout) -> str:
+        """Return the URL of a member that has applied all acknowledged writes."""
+        left, barrier = self._caller.shared_timeout(timeout), calls.fetch(Get(b"\0"))
+        if endpoint is None:
+            self._caller.run(barrier, left())  # fails over to a member with a quorum
+        chosen = self._caller.endpoint(endpoint)
+        self._caller.run(barrier, left(), chosen)
+        return chosen.url

@@ -6,14 +6,14 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 from coord._client.address import Endpoint
 from coord._client.operations.findings import Finding
 from coord._client.tls import Tls, read_pem, ssl_context
-from coord._core.model import Alarm, ClusterMember, ServerStatus
+from coord._core.model import Alarm, ClusterMember, KeyspaceHash, ServerStatus
 
 DEFAULT_QUOTA: Final = 2 * 1024**3  # assumed for etcd before 3.6, which does not report its quota
 QUOTA_WARNING: Final = 0.8
@@ -33,7 +33,7 @@ ALARM_ADVICE: Final = {
 
 
 def check_status(status: ServerStatus) -> Iterator[Finding]:
-    """Check the version and the database size of one server."""
+    """Check the version, the database size and the peer certificates of one server."""
     if match := re.match(r"(\d+)\.(\d+)\.(\d+)", status.version):
         major, minor, patch = map(int, match.groups())
         defects = [text for fixed, text in DEFECTS if patch < fixed.get((major, minor), 0)]
@@ -43,6 +43,10 @@ def check_status(status: ServerStatus) -> Iterator[Finding]:
             message = f"etcd {status.version} {'; it '.join(defects)}"
             advice = "Upgrade to the latest patch release of etcd 3.5 or later."
             yield Finding("warning", "version", "endpoint", status.endpoint, message, advice)
+    if status.peer_certificate_expiry:
+        yield from _check_expiry("endpoint", status.endpoint, "peer", status.peer_certificate_expiry)
+    if status.disk_full:
+        yield Finding("error", "disk", "endpoint", status.endpoint, "the disk is full", "Free some space on it.")
     quota = status.db_size_quota or DEFAULT_QUOTA
     if quota > 0 and status.db_size >= QUOTA_WARNING * quota:
         assumed = "" if status.db_size_quota else "assumed "
@@ -60,6 +64,24 @@ def check_members(members: Sequence[ClusterMember], statuses: Sequence[ServerSta
         message = f"{len(missing)} of {len(voters)} members did not respond ({', '.join(missing)}); quorum is {needed}"
         advice = "Restart or replace them. If they are running, check their --advertise-client-urls."
         yield Finding("warning", "quorum", "cluster", "", message, advice)
+
+
+def check_cluster_ids(statuses: Sequence[ServerStatus]) -> Iterator[Finding]:
+    """Check that all servers belong to one cluster."""
+    if len({status.header.cluster_id for status in statuses}) > 1:
+        listed = ", ".join(f"{status.endpoint} is in {status.header.cluster_id:x}" for status in statuses)
+        message = f"the servers belong to different clusters, so a lock can have several holders: {listed}"
+        advice = "Correct the endpoints, or stop the servers that are in the wrong cluster."
+        yield Finding("error", "cluster-id", "cluster", "", message, advice)
+
+
+def check_hashes(hashes: Mapping[str, KeyspaceHash], revision: int) -> Iterator[Finding]:
+    """Compare the hashes that the endpoints have computed at one revision."""
+    comparable = {(each.compact_revision, each.hash) for each in hashes.values()}
+    if len(comparable) > len({compacted for compacted, _ in comparable}):
+        listed = ", ".join(f"{endpoint} has {each.hash:x}" for endpoint, each in hashes.items())
+        message = f"the members have different data at revision {revision}: {listed}"
+        yield Finding("error", "hash", "cluster", "", message, "Replace the member whose hash differs from the others.")
 
 
 def check_alarms(alarms: Sequence[Alarm]) -> Iterator[Finding]:

@@ -7,8 +7,16 @@ from contextlib import suppress
 from typing import Final
 
 from coord._client import calls
+from coord._client.address import Endpoint
 from coord._client.caller import AsyncCaller
-from coord._client.operations.cluster_checks import check_alarms, check_certificates, check_members, check_status
+from coord._client.operations.cluster_checks import (
+    check_alarms,
+    check_certificates,
+    check_cluster_ids,
+    check_hashes,
+    check_members,
+    check_status,
+)
 from coord._client.operations.findings import Finding
 from coord._client.operations.inventory import async_read_inventory
 from coord._client.operations.recipe_checks import check_job, check_locks, check_queue, check_service
@@ -18,7 +26,8 @@ from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import async_in_thread
-from coord.errors import CoordError, PermissionDenied, RequestRefused, UsageError
+from coord._wire import convert, methods
+from coord.errors import Compacted, CoordError, HistoryLost, PermissionDenied, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes.jobs.control import AsyncPeriodicJob
@@ -39,13 +48,17 @@ class AsyncDoctor:
         self._settings = settings
         self._timeout = timeout
         self._findings: list[Finding] = []
+        self._asked: dict[str, Endpoint] = {}
+        self._statuses: list[ServerStatus] = []
 
-    async def run(self, graph: LockGraph | None) -> list[Finding]:
+    async def run(self, graph: LockGraph | None, hashes: bool) -> list[Finding]:
         """Return the findings, most severe first."""
         try:
             if await self._check_servers() and await self._check_reads():
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(await self._caller.run(calls.alarms(), self._timeout))
+                if hashes:
+                    await self._check_hashes()
                 await self._check_recipes(graph)
         except (*TRANSIENT, RequestRefused) as error:
             advice = "Check the connection, and that the user may read all keys."
@@ -56,7 +69,7 @@ class AsyncDoctor:
         return sorted(self._findings, key=lambda finding: SEVERITIES.index(finding.severity))
 
     async def _check_servers(self) -> bool:
-        """Check the configured endpoints, then the other members. Return False if no endpoint responds."""
+        """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
         results = {each.address: await self._status(each.address) for each in self._settings.endpoints}
         reachable = any(
             not isinstance(result, CoordError) or isinstance(result, PermissionDenied) for result in results.values()
@@ -69,8 +82,8 @@ class AsyncDoctor:
                         "warning" if reachable else "error", "connectivity", "endpoint", address, str(result), advice
                     )
                 )
-        statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
-        if statuses:
+        statuses = self._statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
+        if len({status.header.cluster_id for status in statuses}) == 1:
             with suppress(*TRANSIENT):  # reported by `_check_reads`
                 members = await self._caller.run(calls.members(linearizable=False), self._timeout)
                 responded = {status.header.member_id for status in statuses}
@@ -81,12 +94,18 @@ class AsyncDoctor:
                         statuses += [result] if isinstance(result, ServerStatus) else []
                 self._findings += check_members(members, statuses)
         self._findings += [finding for status in statuses for finding in check_status(status)]
-        return reachable
+        mixed = list(check_cluster_ids(statuses))
+        self._findings += mixed
+        return reachable and not mixed
 
     async def _status(self, url: str) -> ServerStatus | CoordError:
         endpoint = self._caller.endpoint(url)
+        self._asked[endpoint.address] = endpoint
+        call = calls.status(endpoint.address)
         try:
-            return await self._caller.run(calls.status(endpoint.address), self._timeout, endpoint)
+            with suppress(HistoryLost):  # raised once for each change of the cluster ID, which is compared later
+                return await self._caller.run(call, self._timeout, endpoint)
+            return await self._caller.run(call, self._timeout, endpoint)
         except (*TRANSIENT, RequestRefused) as error:
             return error
 
@@ -107,6 +126,21 @@ class AsyncDoctor:
             advice = "Check the network to and between the members, and their CPU and disk load."
             self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
         return True
+
+    async def _check_hashes(self) -> None:
+        """Compare the data of the voting members at a revision that all of them have."""
+        voters = {status.header.member_id: status for status in self._statuses if not status.learner}
+        if len(voters) < 2:
+            return
+        revision, hashes = min(status.header.revision for status in voters.values()), {}
+        call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
+        for status in voters.values():
+            try:
+                hashes[status.endpoint] = await self._caller.run(call, self._timeout, self._asked[status.endpoint])
+            except (*TRANSIENT, RequestRefused, Compacted) as error:
+                advice = "Hashing requires the root role, and a longer timeout if the database is large."
+                self._findings.append(Finding("info", "hash", "endpoint", status.endpoint, f"skipped: {error}", advice))
+        self._findings += check_hashes(hashes, revision)
 
     async def _check_recipes(self, graph: LockGraph | None) -> None:
         client = self._client

@@ -44,7 +44,9 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
             return None
 
     async def doctor() -> list[Finding]:
-        return await asyncio.to_thread(account.blocking_client.doctor, lock_graph=account.feed.locks.graph)
+        return await asyncio.to_thread(
+            account.blocking_client.doctor, lock_graph=account.feed.locks.graph, hashes=False
+        )
 
     if not account.feed.locks.complete:  # the checks would miss deadlocks and slow down the scan
         return None, await inventory()

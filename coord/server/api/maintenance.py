@@ -12,13 +12,17 @@ from hashlib import sha256
 from itertools import chain
 from typing import Any, Final
 
+from coord._core.version import __version__
 from coord._wire import methods, rpc_pb2
+from coord._wire.extensions_pb2 import StatusExtension
 from coord._wire.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
 from coord.server.local_member import Member
+from coord.server.member.full_disk import OUT_OF_SERVICE
 from coord.server.runtime.pending import pending_for
 from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.backup_file import tree_parts
 from coord.server.storage.bbolt import first_pages
+from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.grpc_calls import per_connection
 from coord.server.transport.handler_table import CallStream, Context, Row, Rule
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
@@ -32,7 +36,8 @@ _MINOR_VERSION: Final = re.compile(r"(\d+)\.(\d+)(\.\d+([-+].*)?)?")
 class MaintenanceApi:
     """Implements the Maintenance service."""
 
-    def __init__(self, member: Member, *, quota_bytes: int) -> None:
+    def __init__(self, member: Member, *, quota_bytes: int, expiry: CertificateExpiry) -> None:
+        self._expiry = expiry
         self._member = member
         self._replica = replica = member.replica
         self._network = member.network
@@ -57,12 +62,14 @@ class MaintenanceApi:
         """Return this member's status. Does not require a quorum."""
         replica, backend = self._replica, self._backend
         errors = [] if replica.leader else [NO_LEADER.text]
+        if self._member.full_disk.out_of_service:
+            errors = [OUT_OF_SERVICE]
         if (receiver := self._member.snapshot_receiver) and (progress := receiver.progress):
             errors.append(progress)
         for alarm in self._state.alarms.get():
             # etcd's message has a trailing space too.
             errors.append(f"memberID:{alarm.memberID} alarm:{ALARM_NAMES.get(alarm.alarm, alarm.alarm)} ")
-        return rpc_pb2.StatusResponse(
+        response = rpc_pb2.StatusResponse(
             header=self._state.header(),
             version=ETCD_VERSION,
             dbSize=backend.size,
@@ -77,6 +84,13 @@ class MaintenanceApi:
             dbSizeQuota=self._quota_bytes,
             downgradeInfo=rpc_pb2.DowngradeInfo(),
         )
+        extra = StatusExtension(
+            coord_version=__version__,
+            peer_certificate_expiry=int(self._expiry.peer_certificates),
+            disk_full=self._member.full_disk.is_full,
+        )
+        response.MergeFromString(extra.SerializeToString())
+        return response
 
     def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Any:
         """Hash this member's keys. As in etcd, hashes are only comparable between members of the same version."""

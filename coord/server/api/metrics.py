@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from coord._wire.methods import Kind
+from coord._wire.rpc_pb2 import AlarmType
 from coord.server.local_member import Member
 from coord.server.runtime.metrics import Histogram, process_numbers
 from coord.server.snapshot.backup import Backups
@@ -30,7 +31,13 @@ _CODES = (
 )
 
 
-def metrics_text(member: Member, table: Table, backups: Backups, checks: Mapping[tuple[str, str, bool], int]) -> str:
+def metrics_text(
+    member: Member,
+    table: Table,
+    backups: Backups,
+    expiry: Mapping[str, float],
+    checks: Mapping[tuple[str, str, bool], int],
+) -> str:
     """Render the metrics. `checks` counts health checks by endpoint, name and result."""
     lines: list[str] = []
     for name, kind, value in _server_numbers(member):
@@ -43,10 +50,14 @@ def metrics_text(member: Member, table: Table, backups: Backups, checks: Mapping
     lines += _histogram("etcd_disk_wal_fsync_duration_seconds", [({}, member.metrics.fsync_seconds)])
     lines += _histogram("etcd_disk_backend_commit_duration_seconds", [({}, member.metrics.flush_seconds)])
     lines += _peers(member)
+    alarms = (({"alarm": name}, member.state.alarms.is_set(kind)) for name, kind in AlarmType.items() if kind)
+    lines += _family("coord_alarm_active", _GAUGE, alarms)
     if member.config.backup_dir:
         lines += _family("coord_backup_age_seconds", _GAUGE, [({}, backups.age)])
         lines += _family("coord_backup_interval_seconds", _GAUGE, [({}, member.config.backup_interval_s)])
         lines += _family("coord_backup_failures_total", _COUNTER, [({}, backups.failures)])
+    expiries = (({"flag": flag}, at) for flag, at in expiry.items())
+    lines += _family("coord_certificate_expiry_timestamp_seconds", _GAUGE, expiries)
     lines += _checks(checks)
     lines += _calls(table)
     for name, value in process_numbers().items():
@@ -67,6 +78,7 @@ def _server_numbers(member: Member) -> Iterator[tuple[str, str, float]]:
     yield "etcd_server_proposals_failed_total", _COUNTER, metrics.failed + metrics.timed_out
     yield "etcd_server_slow_apply_total", _COUNTER, metrics.slow_applies
     yield "etcd_server_quota_backend_bytes", _GAUGE, member.config.quota_bytes
+    yield "coord_disk_full", _GAUGE, member.full_disk.is_full
     yield "etcd_mvcc_db_total_size_in_bytes", _GAUGE, backend.size
     yield "etcd_mvcc_db_total_size_in_use_in_bytes", _GAUGE, backend.size_in_use
     yield "etcd_mvcc_put_total", _COUNTER, state.writer.puts

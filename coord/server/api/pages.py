@@ -16,7 +16,9 @@ from coord._wire.statuses import STOPPED, Refused
 from coord.server.api.maintenance import ALARM_NAMES
 from coord.server.api.metrics import metrics_text
 from coord.server.local_member import Member
+from coord.server.member.full_disk import OUT_OF_SERVICE
 from coord.server.snapshot.backup import Backups
+from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.handler_table import Table
 from coord.server.transport.web import Page, PageMaker, Query
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
@@ -31,8 +33,11 @@ _TEXT = "text/plain; charset=utf-8"
 class Pages:
     """The HTTP endpoints of one server."""
 
-    def __init__(self, member: Member, table: Table, backups: Backups, started: asyncio.Event) -> None:
+    def __init__(
+        self, member: Member, table: Table, backups: Backups, expiry: CertificateExpiry, started: asyncio.Event
+    ) -> None:
         self._backups = backups
+        self._expiry = expiry
         self._started = started
         self._member = member
         self._table = table
@@ -79,7 +84,7 @@ class Pages:
         return 200, _JSON, json.dumps({"raft.status": status})
 
     async def _metrics(self, query: Query) -> Page:
-        text = metrics_text(self._member, self._table, self._backups, self._counts)
+        text = metrics_text(self._member, self._table, self._backups, self._expiry.times, self._counts)
         return 200, "text/plain; version=0.0.4; charset=utf-8", text
 
     async def _health(self, query: Query) -> Page:
@@ -93,6 +98,8 @@ class Pages:
             name = ALARM_NAMES.get(alarm.alarm, "UNKNOWN")
             if name not in excluded:
                 return f"ALARM {name}"
+        if not serializable and self._table.out_of_service:
+            return OUT_OF_SERVICE
         if not serializable and self._table.leaderless():
             return "RAFT NO LEADER"
         problem = await self._read(serializable=serializable)
@@ -120,6 +127,8 @@ class Pages:
     async def _read(self, *, serializable: bool) -> str:
         if not self._table.serving:
             return STOPPED.text  # its files may be closed
+        if not serializable and self._table.out_of_service:
+            return OUT_OF_SERVICE
         if not serializable and not self._started.is_set():
             return "the member is starting and waiting for its cluster"
         try:

@@ -12,16 +12,18 @@ from typing import Any, Final
 from coord._wire import statuses
 from coord._wire.rpc_pb2 import MemberPromoteResponse
 from coord._wire.statuses import Refused, Status
+from coord.server.member.full_disk import FullDisk
 from coord.server.member.network import Network
 from coord.server.member.reconfiguration import Reconfiguration
 from coord.server.member.renewals import LeaderRenewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.codec import decode_message
 from coord.server.peers.connections import UPGRADE, IncomingConnection
-from coord.server.peers.peer_pb2 import HashRequest, MembersResponse, RenewRequest
+from coord.server.peers.peer_pb2 import DiskFullRequest, DiskFullResponse, HashRequest, MembersResponse, RenewRequest
 from coord.server.peers.protocol import (
     BULK_PATH,
     CLUSTER_KEY,
+    DISK_FULL,
     HASH,
     LEASE_RENEW,
     LEASE_TIME_TO_LIVE,
@@ -56,12 +58,15 @@ _MAX_LOGGED: Final = 100
 class PeerService:
     """Handles calls from other members."""
 
-    def __init__(self, replica: Replica, network: Network, sender: SnapshotSender, *, strict: bool = True) -> None:
+    def __init__(
+        self, replica: Replica, network: Network, sender: SnapshotSender, full_disk: FullDisk, *, strict: bool = True
+    ) -> None:
         """For `strict` see `Reconfiguration`."""
         self._replica = replica
         self._network = network
         self._reconfiguration = Reconfiguration(replica, network, strict=strict)
         self._sender = sender
+        self._full_disk = full_disk
         self._renewals = LeaderRenewals(replica)
         self._identity = replica.identity
         self._logged: set[str] = set()  # reasons for which members were rejected
@@ -73,6 +78,7 @@ class PeerService:
             Row(STATE, self.state, needs_leader=False),
             Row(MEMBERS, self.members, needs_leader=False),
             Row(HASH, self.hash, needs_leader=False),
+            Row(DISK_FULL, self.disk_full, needs_leader=False),
             Row(PROMOTE, self.promote),
             Row(LEASE_RENEW, self.lease_renew, needs_leader=False),
             Row(LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
@@ -153,6 +159,14 @@ class PeerService:
         replica = self._replica
         barrier = replica.read_barrier() if request.index > replica.applied else None
         return after(barrier, lambda: replica.scheduler.start(replica.state.hash_kv_steps(request.revision)))
+
+    def disk_full(self, ctx: Context, request: DiskFullRequest) -> DiskFullResponse:
+        """Return whether this member can go on without the caller, whose disk is full.
+
+        Raises:
+            Refused: The caller is not a member.
+        """
+        return self._full_disk.answer(self._check_sender(ctx).member, request)
 
     async def state(self, ctx: Context, stream: CallStream) -> None:
         """Send a snapshot to a member that is too far behind, or resume an interrupted transfer.

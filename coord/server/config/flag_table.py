@@ -128,7 +128,7 @@ _SET = (
     Flag("proxy-refresh-interval", _U, "30000", "member list refresh interval in ms", "proxy_refresh_interval_ms"),
     Flag("proxy-dial-timeout", _U, "1000", "dial timeout in milliseconds", "proxy_dial_timeout_ms"),
     Flag("auto-compaction-mode", _T, "periodic", "periodic or revision"),
-    Flag("auto-compaction-retention", _T, "0", "history to keep, 0 for all"),
+    Flag("auto-compaction-retention", _T, "", "history to keep, 0 for all; by default a day or 1,000,000 revisions"),
     Flag("strict-reconfig-check", _B, "true", "reject changes that could cause quorum loss"),
     Flag("max-learners", _I, "1", "maximum number of learners"),
     Flag("initial-corrupt-check", _B, "false", "check for corruption at startup"),

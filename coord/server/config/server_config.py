@@ -32,10 +32,6 @@ GRPC_OVERHEAD_BYTES = 512 * 1024
 
 BCRYPT_COST_DEFAULT = 10
 
-REVISIONS_KEPT = 100_000
-"""The history retained by an unattended server. Without a limit, a lock acquired ten times a second would fill the
-quota within ten days and block all writes."""
-
 
 @dataclass(slots=True)
 class ServerConfig:
@@ -103,10 +99,11 @@ class ServerConfig:
         warning_apply_ms: Log a warning for commands that take longer than this to apply.
         warning_unary_ms: Log a warning for unary requests that take longer than this.
         auto_compaction_mode: "periodic" or "revision".
-        auto_compaction_retention: A number of hours, a duration, or a number of revisions; "0" disables compaction.
+        auto_compaction_retention: A number of hours, a duration, or a number of revisions; "0" disables compaction,
+            and empty selects the default policy.
         revoke_on_exit: Revoke the leases of a client's sessions when its process has exited.
         unattended: True if the server has no operator, as with the local and embedded servers. By default, it then
-            retains a limited history and clears the NOSPACE alarm once space is available.
+            retains a shorter history and clears the NOSPACE alarm once space is available.
         unsafe_no_fsync: Disable fsync, for tests. A machine crash loses data.
         log_level: debug, info, warn or error.
         log_format: "json" or "console".
@@ -173,7 +170,7 @@ class ServerConfig:
     warning_apply_ms: float = 100.0
     warning_unary_ms: float = 300.0
     auto_compaction_mode: str = "periodic"
-    auto_compaction_retention: str = "0"
+    auto_compaction_retention: str = ""
     unattended: bool = False
     revoke_on_exit: bool = False
     unsafe_no_fsync: bool = False
@@ -242,25 +239,18 @@ class ServerConfig:
 
     @property
     def retention(self) -> float:
-        """The history to keep, in seconds or revisions depending on `auto_compaction_mode`; 0 for all.
+        """The configured history, in seconds or revisions depending on `auto_compaction_mode`; 0 if there is none.
 
         Raises:
             ConfigError: If it is not a number of hours, a duration, or a number of revisions.
         """
-        text = self.auto_compaction_retention
+        text = self.auto_compaction_retention or "0"
         try:
             if self.auto_compaction_mode == "revision" or text.isdigit():
                 return float(int(text)) * (1 if self.auto_compaction_mode == "revision" else 3600)
             return parse_duration(text)
         except (ValueError, OverflowError) as error:
             raise ConfigError(f"error parsing auto-compaction-retention: {error}") from error
-
-    @property
-    def history(self) -> tuple[str, float]:
-        """The effective compaction mode and retention, including the default for an unattended server."""
-        if self.unattended and not self.retention:
-            return "revision", REVISIONS_KEPT
-        return self.auto_compaction_mode, self.retention
 
     def serves_v2(self, *, authentication: bool) -> bool:
         """Return whether the v2 API is enabled, which may depend on whether authentication is enabled."""

@@ -34,7 +34,7 @@ class Admission:
         alarmed: Returns True while any member has a NOSPACE alarm. Commands that add data would be rejected when they
             are applied, but would fill that member's log until then.
         over_quota: Called with the body of each command; returns True to reject it.
-        on_no_space: Called when a command is rejected because only the reserved disk space is left.
+        no_space: Called when only the reserved disk space is left; returns the status for rejected commands.
     """
 
     log_writer: LogWriter
@@ -42,7 +42,7 @@ class Admission:
     lagging: Callable[[], bool] = lambda: False
     alarmed: Callable[[], bool] = lambda: False
     over_quota: Callable[[dict[str, Any]], bool] = lambda body: False
-    on_no_space: Callable[[], None] = lambda: None
+    no_space: Callable[[], Status] = lambda: statuses.NO_SPACE
 
     def rejection(self, body: dict[str, Any], unapplied: int, unwritten: int) -> Status | None:
         """Return the reason to reject a command, or None to accept it.
@@ -58,8 +58,7 @@ class Admission:
         if unwritten > proposals.QUEUED_BYTES:
             return statuses.TOO_MANY_REQUESTS
         if self.log_writer.low_space and not self._fits_reserve(body, unwritten):
-            self.on_no_space()
-            return statuses.NO_SPACE
+            return self.no_space()
         refused = self.over_quota(body) or (self.alarmed() and cost(body) > 0)
         return statuses.NO_SPACE if refused else None
 

@@ -184,21 +184,21 @@ def recover_log(
     files: Files, directory: DataDir, path: Path, backend: LmdbBackend, segment_size: int
 ) -> tuple[Wal, Recovered]:
     """Open an existing log, and check that it matches the database."""
-    wal, recovered = Wal.open(files, path, segment_size=segment_size)
+
+    def check(recovered: Recovered) -> None:
+        mark = recovered.mark
+        finish_installation(files, directory, backend, mark)
+        stored_identity = backend.get(Bucket.META, IDENTITY)
+        if stored_identity and not backend.applied[0] and (mark.index, mark.term) == _INITIAL_POSITION:
+            # At this position the state is just the initial membership, which was stored before the log was created.
+            backend.seal(*_INITIAL_POSITION)
+        check_consistency(recovered, backend.applied, stored_identity)
+
+    wal, recovered = Wal.open(files, path, segment_size=segment_size, check=check)
     if recovered.torn_bytes:
         _log.warning(
             "removed an unfinished write from the end of the log; it was never acknowledged", bytes=recovered.torn_bytes
         )
-    finish_installation(files, directory, backend, recovered.mark)
-    stored_identity = backend.get(Bucket.META, IDENTITY)
-    if stored_identity and not backend.applied[0] and (recovered.mark.index, recovered.mark.term) == _INITIAL_POSITION:
-        # At this position the state is just the initial membership, which was stored before the log was created.
-        backend.seal(*_INITIAL_POSITION)
-    try:
-        check_consistency(recovered, backend.applied, stored_identity)
-    except BootRefused:
-        wal.close()
-        raise
     return wal, recovered
 
 

@@ -3,13 +3,15 @@
 Source: etcd server/etcdserver/api/v3compactor/periodic.go, revision.go.
 """
 
-import time
+import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from coord._wire.rpc_pb2 import CompactionRequest
 from coord._wire.statuses import COMPACTED, Refused
+from coord.server.config.server_config import ServerConfig
+from coord.server.member.replica import Replica
 from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Job, Scheduler
@@ -21,6 +23,16 @@ _log = logger(__name__)
 
 _HOUR_S = 3600.0
 _REVISION_CHECK_S = 300.0
+
+_DEFAULT_RETENTION_S = 24 * _HOUR_S
+_DEFAULT_REVISIONS = 1_000_000
+_MIN_RETENTION_S = 300.0
+"""A client that reconnects must be able to resume its watches, however fast the others write."""
+
+_QUOTA_NEAR, _QUOTA_VERY_NEAR = 0.7, 0.8
+
+UNATTENDED_REVISIONS = 100_000
+"""The history retained by the local and embedded servers, which should use little memory."""
 
 
 class CompactionPolicy(Protocol):
@@ -83,35 +95,77 @@ class RevisionPolicy:
         self._compacted = self._target
 
 
-def make_compaction_policy(mode: str, retention: float, now: float, revision: int) -> CompactionPolicy | None:
-    """Return the policy for a mode and a retention in seconds or revisions, or None to keep all history."""
-    if retention <= 0:
+class DefaultPolicy:
+    """Retains a day or a million revisions, and less when the quota is near, but always five minutes."""
+
+    interval_s = 30.0
+
+    def __init__(
+        self, now: float, revision: int, compacted: Callable[[], int], quota_used: Callable[[], float]
+    ) -> None:
+        """`compacted` returns the compacted revision, and `quota_used` the fraction of the quota that is in use."""
+        self._compacted = compacted
+        self._quota_used = quota_used
+        self._seen = deque([(now, revision)])  # back to the newest sample that is a day old
+        self._last = now
+
+    def target(self, now: float, revision: int) -> int:
+        """Return the oldest revision to retain, if enough has accumulated before it to be worth a compaction."""
+        self._seen.append((now, revision))
+        while self._seen[1][0] <= now - _DEFAULT_RETENTION_S:
+            self._seen.popleft()
+        compacted = self._compacted()
+        target = max(self._revision_at(now - _DEFAULT_RETENTION_S), revision - _DEFAULT_REVISIONS, compacted)
+        if (used := self._quota_used()) >= _QUOTA_VERY_NEAR:
+            target = revision
+        elif used >= _QUOTA_NEAR:
+            target = (target + revision) // 2
+        elif now - self._last < _HOUR_S and target - compacted < _DEFAULT_REVISIONS // 10:
+            return 0
+        target = min(target, self._revision_at(now - _MIN_RETENTION_S))
+        return target if target > compacted else 0
+
+    def completed(self, now: float) -> None:
+        """Start the next interval."""
+        self._last = now
+
+    def _revision_at(self, time: float) -> int:
+        """Return a revision that was current at or before `time`, or 0 if this process started later."""
+        return next((revision for seen, revision in reversed(self._seen) if seen <= time), 0)
+
+
+def make_compaction_policy(
+    config: ServerConfig, now: float, state: StateMachine, size: Callable[[], int]
+) -> CompactionPolicy | None:
+    """Return the configured policy, or None to keep all history. `size` returns the bytes in use in the database."""
+    if not config.auto_compaction_retention:
+        if config.unattended:
+            return RevisionPolicy(UNATTENDED_REVISIONS)
+        quota = config.quota_bytes or math.inf
+        return DefaultPolicy(now, state.revision, lambda: state.compact_revision, lambda: size() / quota)
+    if not config.retention:
         return None
-    return PeriodicPolicy(retention, now, revision) if mode == "periodic" else RevisionPolicy(int(retention))
+    if config.auto_compaction_mode == "revision":
+        return RevisionPolicy(int(config.retention))
+    return PeriodicPolicy(config.retention, now, state.revision)
 
 
 class AutoCompactor:
     """Proposes compactions according to a policy."""
 
-    def __init__(
-        self,
-        policy: CompactionPolicy,
-        revision: Callable[[], int],
-        propose: Callable[..., Pending[Any]],
-        now: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, policy: CompactionPolicy, replica: Replica, now: Callable[[], float]) -> None:
         self._policy = policy
-        self._revision = revision
-        self._propose = propose
+        self._replica = replica
         self._now = now
 
     def check(self) -> None:
-        """Compact if due. Call this at the policy's `interval_s`."""
-        target = self._policy.target(self._now(), self._revision())
-        if not target:
+        """Compact if due and this member is the leader. Call this at the policy's `interval_s`."""
+        # Followers consult the policy too, so that it knows the age of the revisions when they become the leader.
+        target = self._policy.target(self._now(), self._replica.state.revision)
+        if not target or not self._replica.is_leader:
             return
         try:
-            pending = self._propose(compaction=CompactionRequest(revision=target))
+            pending = self._replica.propose(compaction=CompactionRequest(revision=target))
         except Refused as refused:
             _log.warning("failed auto compaction", revision=target, error=refused.status.text)
             return

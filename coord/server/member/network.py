@@ -60,6 +60,7 @@ class Network:
         outbox: Receives the replica's outgoing messages.
         disk_hangs: True while a write to the log or the database is stalled. The member makes no progress in that
             state.
+        suspended: True while this member takes no part in Raft; see `suspend`.
         removed: Completes when this member is removed from the cluster.
         must_stop: Completes some time after `removed`, when this member must stop.
     """
@@ -79,6 +80,7 @@ class Network:
         self.removed: Pending[None] = Pending()
         self.must_stop: Pending[None] = Pending()
         self.disk_hangs = False
+        self.suspended = False
         self._heartbeat_seconds = heartbeat_seconds
         self._replica = replica
         self._raft = raft
@@ -148,6 +150,20 @@ class Network:
             _log.warning("this member was removed from the cluster and is stopping; its data directory can be deleted")
             self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.must_stop.resolve, None)
 
+    def suspend(self) -> None:
+        """Ignore Raft's messages and ticks, so that nothing more is written. Has no effect on the leader.
+
+        To the other members this looks like a pause, so they do not keep resending entries.
+        """
+        if not self._replica.is_leader:
+            self.suspended = True
+            self._raft.forget_leader()
+            self._replica.step(())
+
+    def resume(self) -> None:
+        """Undo `suspend`."""
+        self.suspended = False
+
     def connected(self, member: int, seconds: float = 0) -> bool:
         """Return whether the member has been connected for the given number of seconds. True for this member itself."""
         return member == self._raft.id or self._peers.connected(member, seconds)
@@ -165,6 +181,8 @@ class Network:
 
     def receive(self, messages: Sequence[Message]) -> None:
         """Handle messages from another member."""
+        if self.suspended:
+            return
         if self._replica.backlogged:
             # Treat them as lost: the leader's window fills up, and it retries on each heartbeat.
             messages = [m for m in messages if m.kind is not Kind.APP or not any(entry.data for entry in m.entries)]
@@ -216,6 +234,8 @@ class Network:
         self._raft.report_unreachable(member)
 
     def _tick(self) -> None:
+        if self.suspended:
+            return
         now = self._loop.time()
         for member in [member for member, deadline in self._fetch_deadlines.items() if deadline <= now]:
             del self._fetch_deadlines[member]

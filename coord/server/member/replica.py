@@ -368,7 +368,8 @@ class Replica:
         if room <= 0 or self.backlogged:
             return
         if self._log_writer.low_space:
-            self._pending.fail(self.admission.no_longer_accepted(self._queue), Refused(statuses.NO_SPACE))
+            refused = Refused(self.admission.no_space())
+            self._pending.fail(self.admission.no_longer_accepted(self._queue), refused)
         self._queue = self._proposals.submit(
             self._queue, self._pending, self._loop.time(), room if self._queued_bytes > room else 0
         )

@@ -108,6 +108,18 @@ class RenewResponse(_message.Message):
     ttls: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, ttls: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class DiskFullRequest(_message.Message):
+    __slots__ = ("suspended",)
+    SUSPENDED_FIELD_NUMBER: _ClassVar[int]
+    suspended: bool
+    def __init__(self, suspended: bool = ...) -> None: ...
+
+class DiskFullResponse(_message.Message):
+    __slots__ = ("healthy",)
+    HEALTHY_FIELD_NUMBER: _ClassVar[int]
+    healthy: bool
+    def __init__(self, healthy: bool = ...) -> None: ...
+
 class MembersRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -6,39 +6,21 @@ import asyncio
 import os
 import random
 import socket
-from concurrent.futures import Future, ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
 from coord._system import local_sockets
 from coord.server.config.urls import Url
-from coord.server.transport.certificates import parse_ip
+from coord.server.transport.names import FORWARD, parse_ip
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _CHUNK_BYTES = 64 * 1024
 
-_THREADS = ThreadPoolExecutor(16, "coord-resolve")
-"""Separate from the loop's executor, where a slow DNS server would delay disk I/O."""
-
-_lookups: dict[str, Future[list[str]]] = {}
-"""The latest lookup of each host. Concurrent callers share it, so retries for one slow name use one thread."""
-
 
 async def _resolve(url: Url) -> list[str]:
     """Return the host's IP addresses; empty if it cannot be resolved."""
-    if url.host_is_ip:
-        return [url.host]
-    if url.host not in _lookups or _lookups[url.host].done():
-        _lookups[url.host] = _THREADS.submit(_look_up, url.host)
-    return await asyncio.shield(asyncio.wrap_future(_lookups[url.host]))
-
-
-def _look_up(host: str) -> list[str]:
-    try:
-        return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
-        return []
+    return [url.host] if url.host_is_ip else await FORWARD.get(url.host)
 
 
 async def connect(url: Url, **tls: Any) -> Streams:

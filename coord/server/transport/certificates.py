@@ -1,12 +1,7 @@
 """TLS certificates: loading, reloading, revocation and name checks."""
 
-import asyncio
-import contextlib
-import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +9,9 @@ from coord.errors import CoordError
 from coord.server.config.security import CIPHER_SUITES, Security, TlsLimits
 from coord.server.config.urls import Url
 from coord.server.runtime.logs import logger
+from coord.server.transport.names import has_name, parse_ip
 
 _log = logger(__name__)
-
-_LOOKUPS = ThreadPoolExecutor(4, "coord-dns")
-"""Separate from the loop's executor, where a slow DNS server would delay snapshots by seconds."""
 
 
 def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
@@ -45,7 +38,13 @@ class Certificates:
     """TLS settings for listeners and for connections to other servers."""
 
     def __init__(self, security: Security, limits: TlsLimits | None = None) -> None:
-        """`limits` apply to incoming connections."""
+        """`limits` apply to incoming connections.
+
+        Raises:
+            CertificateError: The revocation list cannot be used, so every connection would be rejected.
+        """
+        if security.crl_file:
+            read_revocation_list(security.crl_file)
         self._security = security
         self._limits = limits or TlsLimits()
         self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, self._new_server)
@@ -142,7 +141,7 @@ async def address_mismatch(transport: Any) -> str:
     address = parse_ip(caller[0])
     if address in map(parse_ip, addresses):
         return ""
-    if len(names) > 0 and await asyncio.wrap_future(_LOOKUPS.submit(_has_name, address, names)):
+    if names and await has_name(address, names):
         return ""
     return (
         f"the certificate is valid for {', '.join(addresses + names)}, not {address}; "
@@ -150,32 +149,8 @@ async def address_mismatch(transport: Any) -> str:
     )
 
 
-def parse_ip(text: str) -> IPv4Address | IPv6Address:
-    """Parse an address without its zone. A dual-stack socket reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
-    address = ip_address(text.partition("%")[0])
-    return getattr(address, "ipv4_mapped", None) or address
-
-
-def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
-    """Return whether a reverse or forward lookup matches the address to one of the names. Blocking.
-
-    As in etcd, a wildcard matches any number of labels here.
-    """
-    exact = [name.lower() for name in names if not name.startswith("*.")]
-    suffixes = tuple(name[1:].lower() for name in names if name.startswith("*."))
-    with contextlib.suppress(OSError):  # no reverse DNS record
-        first, aliases, _ = socket.gethostbyaddr(str(address))
-        if any(name in exact or name.endswith(suffixes) for name in map(str.lower, (first, *aliases))):
-            return True
-    for name in exact:
-        with contextlib.suppress(OSError, UnicodeError):  # the name is unknown or invalid
-            if any(parse_ip(str(found[4][0])) == address for found in socket.getaddrinfo(name, None)):
-                return True
-    return False
-
-
-def _revocation(path: str, tls: Any) -> str:
-    """Describe the revoked certificate in a connection's chain; empty if none. The CRL is reread each time.
+def read_revocation_list(path: str) -> Any:
+    """Return the `cryptography.x509.CertificateRevocationList` in a file.
 
     Raises:
         CertificateError: The file cannot be used, or the `cryptography` package is missing.
@@ -183,11 +158,22 @@ def _revocation(path: str, tls: Any) -> str:
     try:
         from cryptography import x509
 
-        revoked = x509.load_der_x509_crl(_read(path))
+        return x509.load_der_x509_crl(_read(path))
     except ImportError as error:
         raise CertificateError("revocation lists require the cryptography package, which is not installed") from error
     except ValueError as error:
         raise CertificateError(f"{path}: no revocation list in DER format") from error
+
+
+def _revocation(path: str, tls: Any) -> str:
+    """Describe the revoked certificate in a connection's chain; empty if none. The CRL is reread each time.
+
+    Raises:
+        CertificateError: The file cannot be used.
+    """
+    from cryptography import x509
+
+    revoked = read_revocation_list(path)
     connection = tls._sslobj  # the chain API is public only since Python 3.13
     presented, verified = (
         [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain or ()]

@@ -113,6 +113,7 @@ class Table:
         learner: Returns whether this member is a learner. Learners serve few methods, since they may be far behind.
         slow_seconds: Unary calls that take longer are logged, at a limited rate.
         serving: False during startup and shutdown, when calls are rejected.
+        out_of_service: True while only the methods that need no leader are served.
         client_versions: Call counts by client version. Clients that send none count as "unknown". A new version counts
             as "other" if it is too long, comes from an anonymous caller, or exceeds the limit on distinct versions.
     """
@@ -131,6 +132,7 @@ class Table:
         self.learner = learner
         self.slow_seconds = slow_seconds
         self.serving = True
+        self.out_of_service = False
         self.client_versions: defaultdict[str, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
@@ -152,7 +154,8 @@ class Table:
             metrics.started += 1
             request = decode(row, raw)
             ctx, waiting = Context(call), None
-            if not self.serving or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
+            unavailable = not self.serving or self.out_of_service
+            if unavailable or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
                 waiting = self.check(ctx, row, request)
             self._count_version(ctx)
             if waiting is not None:
@@ -218,7 +221,7 @@ class Table:
         Raises:
             Refused: The server is stopping, is a learner, has no leader, or the caller lacks the permission.
         """
-        if not self.serving and not row.always_served:
+        if (not self.serving and not row.always_served) or (self.out_of_service and row.needs_leader):
             # Unary calls do not get STOPPED, since etcd also returns it for requests that may have been executed. This
             # request was definitely not executed, so after NO_LEADER the client can safely send it to another member.
             # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` also uses, permanently closes a

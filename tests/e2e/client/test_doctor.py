@@ -9,7 +9,11 @@ import pytest
 import coord
 from coord._client.operations.cluster_checks import check_status
 from coord._core.model import Header, ServerStatus
+from coord._wire.rpc_pb2 import PutRequest
 from coord.errors import SpaceExceeded
+from coord.server.server import Server
+from coord.server.state.entry_pb2 import Envelope
+from tests.server.test_three_members import run
 from tests.support.authority import Authority
 from tests.support.servers import Port, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, until
@@ -54,13 +58,36 @@ def test_certificates_that_expire_soon(fresh_server, tmp_path) -> None:
     cert, key = authority.issue("server")
     url = f"https://127.0.0.1:{port.number}"
     try:
-        fresh_server(f"--cert-file={cert}", f"--key-file={key}", client_url=url, probe=False)
+        flags = [f"--{side}{name}" for side in ("", "peer-") for name in (f"cert-file={cert}", f"key-file={key}")]
+        fresh_server(*flags, client_url=url, probe=False)
         with coord.connect(url, tls=authority.tls(), timeout=PATIENCE) as client:
             client.get("ready")
+            peer = {"peer"} if client.status().coord_version else set()
             roles = {each.message.split()[1] for each in client.doctor(timeout=PATIENCE) if each.check == "certificate"}
     finally:
         port.close()
-    assert roles == {"server", "client", "CA"}
+    assert roles == {"server", "client", "CA", *peer}
+
+
+def test_endpoints_of_different_clusters(fresh_server) -> None:
+    endpoints = [fresh_server().endpoint, fresh_server().endpoint]
+    with coord.connect(endpoints) as client:
+        assert ("error", "cluster-id") in found(client)
+
+
+def test_a_member_with_different_data(tmp_path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        async with coord.aio.connect([*leader.urls, *follower.urls, *other.urls], timeout=PATIENCE) as client:
+
+            async def errors(value: bytes) -> list[str]:
+                for server in (leader, follower, other):  # bypasses the log
+                    request = PutRequest(key=b"k", value=value if server is other else b"same")
+                    server.member.state.begin(Envelope(put=request), answered=False)
+                return [each.check for each in await client.doctor(timeout=PATIENCE) if each.severity == "error"]
+
+            assert (await errors(b"same"), await errors(b"different")) == ([], ["hash"])
+
+    run(tmp_path, scenario)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import yaml
 
 import coord
 from coord._wire.frames import PREFACE, SETTINGS
+from tests.support.authority import Authority
 from tests.support.servers import ROOT, Port, ServerProcess, running_cluster
 from tests.support.waiting import until
 
@@ -38,7 +39,10 @@ def fetch(address: str, path: str, body: str | None = None) -> tuple[int, str]:
 
 @pytest.fixture(scope="module")
 def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ServerProcess]]:
-    with running_cluster("bundled", 2, flags=[f"--backup-dir={tmp_path_factory.mktemp('backups')}"]) as started:
+    home = tmp_path_factory.mktemp("monitoring")
+    cert, key = Authority(home / "ca").issue("member")
+    flags = [f"--backup-dir={home}/backups", f"--peer-cert-file={cert}", f"--peer-key-file={key}"]
+    with running_cluster("bundled", 2, flags=flags) as started:
         yield started
 
 

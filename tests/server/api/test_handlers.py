@@ -26,6 +26,7 @@ from coord.server.local_member import Member
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.pending import Pending
 from coord.server.storage.backend import Bucket
+from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.handler_table import ANONYMOUS, Context, Table
 from tests.server.transport.test_handler_table import FakeCall
 
@@ -44,7 +45,7 @@ class Bench:
                 *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).rows(),
                 *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).rows(),
                 *ClusterApi(member).rows(),
-                *MaintenanceApi(member, quota_bytes=7).rows(),
+                *MaintenanceApi(member, quota_bytes=7, expiry=CertificateExpiry(member.config)).rows(),
             ]
         )
 

@@ -229,7 +229,7 @@ def test_environment_variables_may_have_the_experimental_prefix() -> None:
 def test_an_unknown_variable_is_a_warning() -> None:
     found, warnings = from_environment({}, {"ETCD_NONSENSE": "1", "ETCDCTL_API": "3"})
     assert found == {}
-    assert warnings == ['unrecognized environment variable "ETCD_NONSENSE=1"']
+    assert warnings == ['unrecognized environment variable "ETCD_NONSENSE"']
 
 
 # --- configuration file

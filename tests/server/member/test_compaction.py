@@ -2,31 +2,48 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from coord._wire.statuses import COMPACTED, NO_LEADER, NO_SPACE, Refused
+from coord.server.config import flags
 from coord.server.config.errors import ConfigError
-from coord.server.config.server_config import ServerConfig
-from coord.server.member.compaction import AutoCompactor, PeriodicPolicy, RevisionPolicy, make_compaction_policy
+from coord.server.config.server_config import QUOTA_DEFAULT, ServerConfig
+from coord.server.member.compaction import AutoCompactor, RevisionPolicy, make_compaction_policy
 from coord.server.run.local import configuration
 from coord.server.runtime.pending import Pending
 
+HOUR, DAY = 3600, 86400
+
 
 class Server:
-    """A server with a virtual clock. Its revision starts at 1 and grows by one every ten seconds."""
+    """A leader with a virtual clock. Its revision starts at 1 and grows by `rate` every second."""
 
-    def __init__(self, make: Any, period: float) -> None:
-        self.now = 0.0
-        self.policy = make(period, 0.0, self.revision()) if make is PeriodicPolicy else make(int(period))
+    def __init__(self, retention: str = "", mode: str = "periodic", rate: float = 0.1, revision_bytes: int = 0) -> None:
+        self.now, self.rate = 0.0, rate
+        self.is_leader = True
+        self.state = self
+        self.compact_revision = 0
         self.proposed: list[tuple[float, int]] = []
         self.answer: Any = None
-        self.compactor = AutoCompactor(self.policy, self.revision, self.propose, lambda: self.now)
+        config = ServerConfig(auto_compaction_mode=mode, auto_compaction_retention=retention)
+        fake: Any = self
+        policy = make_compaction_policy(config, 0, fake, lambda: self.kept * revision_bytes)
+        assert policy is not None
+        self.policy = policy
+        self.compactor = AutoCompactor(policy, fake, lambda: self.now)
 
+    @property
     def revision(self) -> int:
-        return 1 + int(self.now / 10)
+        return 1 + int(self.now * self.rate)
+
+    @property
+    def kept(self) -> int:
+        return self.revision - self.compact_revision
 
     def propose(self, *, compaction: Any) -> Pending[Any]:
         self.proposed.append((self.now, compaction.revision))
@@ -34,6 +51,7 @@ class Server:
             raise self.answer
         pending: Pending[Any] = Pending()
         if self.answer is None:
+            self.compact_revision = compaction.revision
             pending.resolve(None)
         else:
             pending.fail(self.answer)
@@ -47,7 +65,7 @@ class Server:
 
 
 def test_a_period_of_up_to_an_hour_is_also_the_interval() -> None:
-    server = Server(PeriodicPolicy, 600)
+    server = Server("10m")
     server.run(1800)
     assert [round(when) for when, _ in server.proposed] == [600, 1200, 1800]
     assert all(600 <= when - (revision - 1) * 10 <= 670 for when, revision in server.proposed), (
@@ -56,7 +74,7 @@ def test_a_period_of_up_to_an_hour_is_also_the_interval() -> None:
 
 
 def test_a_longer_period_is_followed_by_hourly_compactions() -> None:
-    server = Server(PeriodicPolicy, 3 * 3600)
+    server = Server("3")
     server.run(5 * 3600)
     assert [round(when / 3600) for when, _ in server.proposed] == [3, 4, 5]
     for when, revision in server.proposed:
@@ -64,7 +82,7 @@ def test_a_longer_period_is_followed_by_hourly_compactions() -> None:
 
 
 def test_a_failed_compaction_is_repeated_at_the_next_check() -> None:
-    server = Server(PeriodicPolicy, 600)
+    server = Server("10m")
     server.answer = Refused(NO_SPACE)
     server.run(720)
     assert len(server.proposed) == 3
@@ -77,7 +95,7 @@ def test_a_failed_compaction_is_repeated_at_the_next_check() -> None:
 
 
 def test_the_revision_policy_keeps_a_number_of_revisions() -> None:
-    server = Server(RevisionPolicy, 100)
+    server = Server("100", "revision")
     server.run(900)
     assert server.proposed == [], "there are not enough revisions yet"
     server.run(600)
@@ -92,9 +110,40 @@ def test_no_second_compaction_without_new_revisions() -> None:
     assert policy.target(600, 16) == 6
 
 
-def test_there_is_no_policy_without_a_retention() -> None:
-    assert make_compaction_policy("periodic", 0, 0, 1) is None
-    assert make_compaction_policy("revision", 0, 0, 1) is None
+@pytest.mark.parametrize("mode", ["periodic", "revision"])
+@pytest.mark.parametrize("unattended", [False, True])
+def test_a_retention_of_zero_turns_compaction_off(mode: str, unattended: bool) -> None:
+    config = flags.build({"auto-compaction-mode": mode, "auto-compaction-retention": "0"})
+    assert make_compaction_policy(replace(config, unattended=unattended), 0, Mock(), int) is None
+
+
+@pytest.mark.parametrize(("retention", "seconds"), [("10m", 600), ("", DAY)])
+def test_a_new_leader_continues_the_schedule(retention: str, seconds: int) -> None:
+    server = Server(retention)
+    server.is_leader = False
+    server.run(2 * seconds)
+    assert server.proposed == []
+    server.is_leader = True
+    server.run(60)
+    assert seconds <= server.kept / server.rate <= seconds + 120
+
+
+@pytest.mark.parametrize(
+    ("rate", "revision_bytes", "hours", "least", "most"),
+    [
+        pytest.param(1, 100, 27, DAY, DAY + HOUR + 60, id="a day"),
+        pytest.param(200, 100, 3, 1_000_000, 1_110_000, id="a million revisions"),
+        pytest.param(10, 20_000, 6, 0.34 * QUOTA_DEFAULT / 20_000, 0.71 * QUOTA_DEFAULT / 20_000, id="quota near"),
+        pytest.param(10_000, 0, 1, 3_000_000, 3_300_001, id="five minutes of many writes"),
+        pytest.param(10, 1_000_000, 1, 3000, 3301, id="five minutes of large writes"),
+    ],
+)
+def test_the_default_retention(rate: int, revision_bytes: int, hours: int, least: float, most: float) -> None:
+    server = Server(rate=rate, revision_bytes=revision_bytes)
+    while server.now < hours * HOUR:
+        server.run(server.policy.interval_s)
+        assert (least if server.proposed else 0) <= server.kept <= most
+    assert server.proposed
 
 
 @pytest.mark.parametrize(
@@ -115,6 +164,6 @@ def test_invalid_retentions(mode: str, text: str) -> None:
 
 def test_the_local_server_keeps_the_last_revisions() -> None:
     config = configuration(Path("/somewhere"))
-    policy = make_compaction_policy(*config.history, 0, 1)
+    policy = make_compaction_policy(config, 0, Mock(), int)
     assert policy is not None
     assert policy.target(300, 1_000_000) == 900_000

@@ -11,15 +11,22 @@ from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import coord
+from coord._wire.rpc_pb2 import Member
+from coord.errors import CallTimeout, Unavailable
 from coord.server.config.server_config import ServerConfig
 from coord.server.run.embedded import EmbeddedServer
+from coord.server.server import Server
 from coord.server.snapshot import backup as backups
-from coord.server.snapshot.backup_file import tree_parts
+from coord.server.snapshot.backup_file import open_backup, read_status, tree_parts
 from coord.server.snapshot.restore import restore
+from coord.server.state.entry_pb2 import MembershipChange
+from tests.server.api.test_peer_port import until as eventually
+from tests.server.test_three_members import put, run
 from tests.support.servers import Port
 from tests.support.waiting import until
 
@@ -62,13 +69,16 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 def test_backups_are_rotated_and_can_be_restored(site: Site, tmp_path: Path) -> None:
     [first] = site.save_one()
-    foreign = first.with_name("0" + first.name)
-    foreign.touch()
+    member, cluster, _ = first.name.split("-")
+    other_member, other_cluster = (first.with_name(first.name.replace(each, "1")) for each in (member, cluster))
+    other_member.touch()
+    other_cluster.touch()
     with site.server(0.02) as server, coord.connect(server.url) as client:
         client.put("key", "value")
-        before = set(site.files("*.db")) - {foreign}
+        before = set(site.files("*.db")) - {other_member, other_cluster}
         until(lambda: not before & set(site.files()), "the backups from before the write are deleted")
-    foreign.unlink()
+    other_member.unlink()
+    other_cluster.unlink()
     assert len(site.files()) in (2, 3)  # the server may have stopped before it deleted the oldest
     newest = site.files()[-1]
     assert (newest.stat().st_mode & 0o777, newest.parent.stat().st_mode & 0o777) == (0o600, 0o700)
@@ -118,3 +128,41 @@ def test_stopping_abandons_a_backup(site: Site, monkeypatch: pytest.MonkeyPatch)
         assert writing.wait(20)
         assert site.metric("age_seconds") == float("inf")
     assert site.files() == []
+
+
+def revision_of(path: Path) -> int:
+    with open_backup(path) as database:
+        return read_status(database).revision
+
+
+def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
+    file = tmp_path / "saved"
+
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        scheduled = follower._backups
+        assert scheduled is not None
+        async with coord.aio.connect([*follower.urls, *leader.urls]) as client:
+            with patch.object(follower.member.network, "receive"):
+                await put(leader)
+                await eventually(lambda: follower.member.replica.pending_count)
+                follower.member.replica.fail_pending()  # instead of waiting for the timeout
+                await eventually(lambda: scheduled.failures)
+                with pytest.raises((CallTimeout, Unavailable)):
+                    await client.maintenance.snapshot(file, endpoint=follower.urls[0], timeout=0.3)
+                await client.maintenance.snapshot(file, endpoint=follower.urls[0], stale=True)
+                assert revision_of(file) < 2
+                await client.maintenance.snapshot(file, timeout=30)
+                assert revision_of(file) == 2
+
+    run(tmp_path, scenario, options=[f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"])
+
+
+def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        removed = other.member.identity.member_id
+        await eventually(lambda: list(tmp_path.glob(f"backups/{removed:x}-*.db")))
+        change = MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=removed))
+        await leader.member.replica.propose_change(change)
+        await eventually(lambda: not list(tmp_path.glob(f"backups/{removed:x}-*.db")))
+
+    run(tmp_path, scenario, options=[f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms", "--backup-keep=2"])

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,9 @@ import pytest
 
 from coord.server.config.security import Security
 from coord.server.config.server_config import ServerConfig
+from coord.server.transport import names
 from coord.server.transport.certificates import CertificateError, Certificates, address_mismatch, matches_host
+from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.self_signed import add_certificates
 from tests.support.authority import Authority
 from tests.support.certificate_chains import Chains
@@ -50,7 +54,7 @@ def test_trusted_authorities_imply_client_certificates() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "host", "valid"),
+    ("hosts", "host", "valid"),
     [
         (("a.example.com",), "a.example.com", True),
         (("A.Example.com",), "a.example.com", True),
@@ -61,8 +65,8 @@ def test_trusted_authorities_imply_client_certificates() -> None:
         ((), "a", False),
     ],
 )
-def test_host_names_of_a_certificate(names: tuple[str, ...], host: str, valid: bool) -> None:
-    assert matches_host(names, host) is valid
+def test_host_names_of_a_certificate(hosts: tuple[str, ...], host: str, valid: bool) -> None:
+    assert matches_host(hosts, host) is valid
 
 
 class FakeTransport:
@@ -95,7 +99,7 @@ class FakeTransport:
 def test_a_member_must_connect_from_an_address_of_its_certificate(
     monkeypatch: pytest.MonkeyPatch, hosts: tuple[str, ...], address: str, valid: bool
 ) -> None:
-    def forward(name: str, port: None) -> list[Any]:
+    def forward(name: str, port: None, **_: Any) -> list[Any]:
         if name != "forward.test":
             raise socket.gaierror
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("10.0.0.2", 0))]
@@ -108,6 +112,43 @@ def test_a_member_must_connect_from_an_address_of_its_certificate(
     monkeypatch.setattr(socket, "getaddrinfo", forward)
     monkeypatch.setattr(socket, "gethostbyaddr", reverse)
     assert (not asyncio.run(address_mismatch(FakeTransport("member", hosts, address)))) is valid
+
+
+@pytest.mark.parametrize("name", ["a.members.test", "*.members.test"])
+def test_a_known_member_reconnects_while_the_name_server_is_silent(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    timed_out = threading.Event()
+
+    def silent(*_: Any, **__: Any) -> Any:
+        timed_out.wait(60)
+        raise socket.gaierror(socket.EAI_AGAIN, "no response")
+
+    def resolve_to(address: str) -> None:
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", (address, 0))])
+
+    async def is_accepted(address: str) -> bool:
+        return not await asyncio.wait_for(address_mismatch(FakeTransport("member", [name], address)), 30)
+
+    async def scenario() -> None:
+        monkeypatch.setattr(socket, "gethostbyaddr", silent)
+        resolve_to("192.0.2.1")
+        await names.FORWARD.get("a.members.test")
+        resolve_to("192.0.2.3")
+        monkeypatch.setattr(names, "PATIENCE_SECONDS", 30)
+        assert await is_accepted("192.0.2.3"), "a new address needs no reverse lookup"
+        monkeypatch.setattr(names, "PATIENCE_SECONDS", 0)
+        monkeypatch.setattr(socket, "getaddrinfo", silent)
+        assert await is_accepted("192.0.2.3")
+        assert await asyncio.wait_for(names.FORWARD.get("a.members.test"), 30) == ["192.0.2.3"]
+        timed_out.set()
+        names.FORWARD.refresh("a.members.test").result()
+        assert await is_accepted("192.0.2.3")
+        assert not await is_accepted("192.0.2.1")
+
+    monkeypatch.setattr(names, "FORWARD", names.Lookups(names._addresses_of))
+    try:
+        asyncio.run(scenario())
+    finally:
+        timed_out.set()
 
 
 @pytest.fixture(scope="module")
@@ -152,3 +193,28 @@ def test_nobody_else_can_read_the_directory_of_made_certificates(tmp_path: Path)
     data = tmp_path / "data"
     add_certificates(ServerConfig(data_dir=str(data), client_security=Security(auto_tls=True)))
     assert data.stat().st_mode & 0o077 == 0
+
+
+def test_an_unreadable_revocation_list_is_refused_before_any_connection(authority: Authority) -> None:
+    with pytest.raises(CertificateError, match="no revocation list in DER format"):
+        Certificates(Security(crl_file=str(authority.ca)))
+
+
+def test_expiry_is_logged_once_a_day(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (cert, key), now = authority.issue("a"), time.time()
+    peer = Security(str(cert), str(key), crl_file=str(authority.revoke(cert)))
+    expiry = CertificateExpiry(ServerConfig(peer_security=peer))
+
+    def logged(days: float) -> list[str]:
+        caplog.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: now + days * 86400)
+            expiry.check()
+        return [message.partition(";")[0] for message in caplog.messages]
+
+    assert logged(-40) == []
+    assert expiry.peer_certificates == pytest.approx(now + 2 * 86400, abs=600)
+    assert (logged(0), logged(0.5)) == (["a certificate expires soon"], [])
+    assert logged(3) == ["a certificate has expired", "a revocation list has expired"]

@@ -9,7 +9,15 @@ from contextlib import suppress
 from coord._client import calls
 from coord._client._blocking.caller import Caller
 from coord._client._blocking.operations.inventory import read_inventory
-from coord._client.operations.cluster_checks import check_alarms, check_certificates, check_members, check_status
+from coord._client.address import Endpoint
+from coord._client.operations.cluster_checks import (
+    check_alarms,
+    check_certificates,
+    check_cluster_ids,
+    check_hashes,
+    check_members,
+    check_status,
+)
 from coord._client.operations.doctor import SEVERITIES, SLOW_READ_SECONDS
 from coord._client.operations.findings import Finding
 from coord._client.operations.recipe_checks import check_job, check_locks, check_queue, check_service
@@ -19,7 +27,8 @@ from coord._core.coroutines import run_blocking
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import in_thread
-from coord.errors import CoordError, PermissionDenied, RequestRefused, UsageError
+from coord._wire import convert, methods
+from coord.errors import Compacted, CoordError, HistoryLost, PermissionDenied, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._blocking.jobs.control import PeriodicJob
@@ -37,13 +46,17 @@ class Doctor:
         self._settings = settings
         self._timeout = timeout
         self._findings: list[Finding] = []
+        self._asked: dict[str, Endpoint] = {}
+        self._statuses: list[ServerStatus] = []
 
-    def run(self, graph: LockGraph | None) -> list[Finding]:
+    def run(self, graph: LockGraph | None, hashes: bool) -> list[Finding]:
         """Return the findings, most severe first."""
         try:
             if self._check_servers() and self._check_reads():
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(self._caller.run(calls.alarms(), self._timeout))
+                if hashes:
+                    self._check_hashes()
                 self._check_recipes(graph)
         except (*TRANSIENT, RequestRefused) as error:
             advice = "Check the connection, and that the user may read all keys."
@@ -54,7 +67,7 @@ class Doctor:
         return sorted(self._findings, key=lambda finding: SEVERITIES.index(finding.severity))
 
     def _check_servers(self) -> bool:
-        """Check the configured endpoints, then the other members. Return False if no endpoint responds."""
+        """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
         results = {each.address: self._status(each.address) for each in self._settings.endpoints}
         reachable = any(
             not isinstance(result, CoordError) or isinstance(result, PermissionDenied) for result in results.values()
@@ -67,8 +80,8 @@ class Doctor:
                         "warning" if reachable else "error", "connectivity", "endpoint", address, str(result), advice
                     )
                 )
-        statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
-        if statuses:
+        statuses = self._statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
+        if len({status.header.cluster_id for status in statuses}) == 1:
             with suppress(*TRANSIENT):  # reported by `_check_reads`
                 members = self._caller.run(calls.members(linearizable=False), self._timeout)
                 responded = {status.header.member_id for status in statuses}
@@ -79,12 +92,18 @@ class Doctor:
                         statuses += [result] if isinstance(result, ServerStatus) else []
                 self._findings += check_members(members, statuses)
         self._findings += [finding for status in statuses for finding in check_status(status)]
-        return reachable
+        mixed = list(check_cluster_ids(statuses))
+        self._findings += mixed
+        return reachable and not mixed
 
     def _status(self, url: str) -> ServerStatus | CoordError:
         endpoint = self._caller.endpoint(url)
+        self._asked[endpoint.address] = endpoint
+        call = calls.status(endpoint.address)
         try:
-            return self._caller.run(calls.status(endpoint.address), self._timeout, endpoint)
+            with suppress(HistoryLost):  # raised once for each change of the cluster ID, which is compared later
+                return self._caller.run(call, self._timeout, endpoint)
+            return self._caller.run(call, self._timeout, endpoint)
         except (*TRANSIENT, RequestRefused) as error:
             return error
 
@@ -105,6 +124,21 @@ class Doctor:
             advice = "Check the network to and between the members, and their CPU and disk load."
             self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
         return True
+
+    def _check_hashes(self) -> None:
+        """Compare the data of the voting members at a revision that all of them have."""
+        voters = {status.header.member_id: status for status in self._statuses if not status.learner}
+        if len(voters) < 2:
+            return
+        revision, hashes = min(status.header.revision for status in voters.values()), {}
+        call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
+        for status in voters.values():
+            try:
+                hashes[status.endpoint] = self._caller.run(call, self._timeout, self._asked[status.endpoint])
+            except (*TRANSIENT, RequestRefused, Compacted) as error:
+                advice = "Hashing requires the root role, and a longer timeout if the database is large."
+                self._findings.append(Finding("info", "hash", "endpoint", status.endpoint, f"skipped: {error}", advice))
+        self._findings += check_hashes(hashes, revision)
 
     def _check_recipes(self, graph: LockGraph | None) -> None:
         client = self._client

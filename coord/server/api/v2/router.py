@@ -52,7 +52,7 @@ class V2Api:
             await send_error(exchange, V2Error(Code.RAFT_INTERNAL, refused.status.text))
 
     async def _route(self, exchange: Exchange, user: str) -> None:
-        if not self._table.serving:
+        if not self._table.serving or self._table.out_of_service:
             raise Refused(STOPPED)
         clean = posixpath.normpath(exchange.path).rstrip("/") + ("/" if exchange.path.endswith("/") else "")
         if clean != exchange.path:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -112,9 +112,17 @@ class Wal:
 
     @classmethod
     def open(
-        cls, files: Files, directory: Path, *, segment_size: int = SEGMENT_SIZE, reserve_size: int = RESERVE_SIZE
+        cls,
+        files: Files,
+        directory: Path,
+        *,
+        segment_size: int = SEGMENT_SIZE,
+        reserve_size: int = RESERVE_SIZE,
+        check: Callable[[Recovered], None] = lambda recovered: None,
     ) -> tuple[Wal, Recovered]:
         """Open the log in `directory` and return it with its contents. A torn final write is discarded.
+
+        `check` is called before any file is changed. If it raises, the log stays as it was, for inspection or repair.
 
         Raises:
             WalCorrupted: If the log is corrupt in a way that a crash cannot explain.
@@ -123,6 +131,7 @@ class Wal:
         """
         segments = list_segments(files, directory)
         recovered, tail = LogReader(files).read(segments)
+        check(recovered)
         wal = cls(files, directory, recovered.metadata, SegmentAllocator(files, directory, segment_size, reserve_size))
         wal._segments = segments
         wal._hard_state, wal._mark, wal._last_index = recovered.hard_state, recovered.mark, recovered.last_index

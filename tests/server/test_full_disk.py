@@ -1,0 +1,105 @@
+"""A full disk on one of three in-process servers."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coord
+from coord._wire import rpc_pb2 as pb
+from coord.errors import SpaceExceeded
+from coord.server.member import full_disk
+from coord.server.server import Server
+from coord.server.state.entry_pb2 import MembershipChange
+from tests.e2e.server.test_monitoring import fetch
+from tests.server.api.test_peer_port import until
+from tests.server.test_three_members import run
+
+
+@pytest.fixture(autouse=True)
+def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(full_disk, "POLL_SECONDS", 0.02)
+
+
+def set_full(server: Server, full: bool) -> None:
+    log_writer: Any = server.member._log_writer
+    log_writer._wal._allocator.low_space = full
+    server.member.full_disk.check()
+
+
+def alarms(server: Server) -> list[int]:
+    return [alarm.memberID for alarm in server.member.state.alarms.get()]
+
+
+async def get(server: Server, path: str) -> tuple[int, str]:
+    return await asyncio.to_thread(fetch, server.urls[0].removeprefix("http://"), path)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_the_member_leaves_service_and_returns(tmp_path: Path, leads: bool) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        full, third = (leader, follower) if leads else (follower, leader)
+        async with coord.aio.connect([*full.urls, *other.urls, *third.urls], timeout=30) as client:
+            await client.get("connect")
+            set_full(full, True)
+            await until(lambda: full.member.network.suspended)
+            written = full.member.network._raft.status().last_index
+            async with client.lock("stock"):
+                assert full.member.network._raft.status().last_index == written
+            assert (await client.status(full.urls[0])).errors == (full_disk.OUT_OF_SERVICE,)
+            assert "disk" in [finding.check for finding in await client.doctor(timeout=30)]
+        assert [(await get(full, path))[0] for path in ("/livez", "/readyz", "/health")] == [200, 503, 503]
+        assert "\ncoord_disk_full 1\n" in (await get(full, "/metrics"))[1]
+        assert not full.health.serving
+
+        set_full(full, False)
+        await until(lambda: full.health.serving)
+        async with coord.aio.connect(full.urls, timeout=30) as client:
+            await client.put("back", "")
+        assert alarms(full) == []
+
+    run(tmp_path, scenario)
+
+
+def test_the_alarm_is_set_only_while_the_others_have_no_healthy_quorum(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        set_full(follower, True)
+        await until(lambda: follower.member.network.suspended)
+        set_full(other, True)
+        await until(lambda: len(alarms(leader)) == 2)
+        assert '\ncoord_alarm_active{alarm="NOSPACE"} 1\n' in (await get(leader, "/metrics"))[1]
+        async with coord.aio.connect(follower.urls, timeout=30) as client:
+            await client.get("reads still work")
+            with pytest.raises(SpaceExceeded):
+                await client.put("k", "")
+
+        set_full(other, False)
+        await until(lambda: alarms(leader) == [other.member.identity.member_id])
+        assert follower.member.network.suspended
+
+    run(tmp_path, scenario)
+
+
+def test_members_that_cannot_reach_each_other_are_no_quorum(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        follower.member.network._peers.set_members({leader.member.identity.member_id: leader.config.listen_peer_urls})
+        set_full(leader, True)
+        await until(lambda: alarms(leader))
+        assert leader.member.replica.is_leader
+
+    run(tmp_path, scenario)
+
+
+def test_the_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        replica, removed = leader.member.replica, other.member.identity.member_id
+        for member in (removed, 7):
+            await replica.propose(alarm=pb.AlarmRequest(action="ACTIVATE", memberID=member, alarm="NOSPACE"))
+        await replica.propose_change(MembershipChange(kind=MembershipChange.REMOVE, member=pb.Member(ID=removed)))
+        await until(lambda: removed not in alarms(leader))
+        assert alarms(leader) == [7]
+
+    run(tmp_path, scenario)
