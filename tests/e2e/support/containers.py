@@ -11,8 +11,8 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -54,6 +54,16 @@ class Container(Actor):
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command in the container's network and environment."""
         return subprocess.run([*self.enter, *words], capture_output=True, text=True, timeout=90, check=False)
+
+    @contextmanager
+    def dropping_packets_to(self, other: Container) -> Iterator[None]:
+        """Send them to a hardware address that no container has, so that the sender gets no error."""
+        neighbor = (other.address, "dev", "eth0")
+        self.run("ip", "neighbor", "replace", *neighbor, "lladdr", "02:00:00:00:00:00").check_returncode()
+        try:
+            yield
+        finally:
+            self.run("ip", "neighbor", "delete", *neighbor).check_returncode()
 
     def stop(self) -> int:
         """Send SIGTERM to PID 1, as container engines do, and return the exit code."""
