@@ -9,12 +9,14 @@ In a shell, before the application starts: ``python -m coord.integrations.alembi
 
 from __future__ import annotations
 
+import json
 import logging
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import coord
 
@@ -25,6 +27,8 @@ try:
     from alembic.script import ScriptDirectory
 except ImportError as error:
     raise ImportError("coord.integrations.alembic needs Alembic: pip install alembic") from error
+
+logger = logging.getLogger("coord.alembic")
 
 
 def upgrade_once(
@@ -38,6 +42,7 @@ def upgrade_once(
     """Upgrade the database like ``alembic upgrade``, in one process at a time. Returns when the upgrade is complete.
 
     If the database is already at the revision, no lock is taken and coord's server does not have to be reachable.
+    If a newer version of the application has used this function to migrate it further, a warning is logged.
 
     Args:
         config: Path of ``alembic.ini`` or ``pyproject.toml``, or Alembic's own object. Both files are read if they are
@@ -57,21 +62,30 @@ def upgrade_once(
     script = ScriptDirectory.from_config(settings)
     behind: dict[str, bool] = {}  # by database, as env.py may connect to several
 
-    def missing(heads: Any) -> list[Any]:
+    def steps_from(heads: Any) -> list[Any]:
         return script._upgrade_revs(revision, heads)  # private, but what `alembic upgrade` calls
+
+    def missing(heads: Any, context: MigrationContext) -> list[Any]:
+        ancestors = _known_ancestors(script, heads, lock or _database(context))
+        if ancestors and ancestors != set(heads) and not steps_from(tuple(ancestors)):
+            logger.warning("the database is at %s, which is newer than this application", ", ".join(heads))
+            return []
+        return steps_from(heads)
 
     def run(steps: Callable[..., Any], **options: Any) -> None:
         with _enabled_loggers(), EnvironmentContext(settings, script, fn=steps, destination_rev=revision, **options):
             script.run_env()
 
     def compare(heads: Any, context: MigrationContext) -> list[Any]:
-        url = context.connection.engine.url  # type: ignore[union-attr]  # there is a connection except with --sql
-        database = f"{url.host or ''}/{url.database}"
-        behind[database] = bool(missing(heads)) or behind.get(database, False)  # tenants can share a database
+        database = _database(context)
+        behind[database] = bool(missing(heads, context)) or behind.get(database, False)  # tenants can share a database
         return []
 
-    def upgrade(heads: Any, _context: MigrationContext) -> Iterator[Any]:
-        for step in missing(heads):
+    def upgrade(heads: Any, context: MigrationContext) -> Iterator[Any]:
+        for step in missing(heads, context):
+            # Recorded first, because an old replica may start as soon as the step is committed.
+            key = _parents_key(lock or _database(context), step.info.up_revision_id)
+            held.put(key, json.dumps(step.info.down_revision_ids))
             yield step
             held.check()
 
@@ -79,6 +93,26 @@ def upgrade_once(
     if any(behind.values()):
         with coord.lock(lock or f"migrations/{','.join(behind)}", timeout=timeout, ttl=ttl) as held:
             run(upgrade)
+
+
+def _database(context: MigrationContext) -> str:
+    url = context.connection.engine.url  # type: ignore[union-attr]  # there is a connection except with --sql
+    return f"{url.host or ''}/{url.database}"
+
+
+def _parents_key(database: str, revision: str) -> str:
+    return f"coord/migrations/{quote(database, safe='')}/{quote(revision, safe='')}"
+
+
+def _known_ancestors(script: ScriptDirectory, heads: Sequence[str], database: str) -> set[str] | None:
+    """Replace the revisions that `script` does not have by their ancestors. Return None if one was not recorded."""
+    known, visited, pending = {each.revision for each in script.walk_revisions()}, set[str](), set(heads)
+    while unknown := pending - known - visited:
+        visited.add(revision := unknown.pop())
+        if (parents := coord.default_client().get(_parents_key(database, revision))) is None:
+            return None
+        pending.update(json.loads(parents.value))
+    return pending & known
 
 
 def _read_config(path: Path) -> Config:

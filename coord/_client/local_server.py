@@ -14,7 +14,7 @@ A client first tries to connect. If the connection is refused, it acquires start
 no server, it starts one and waits until it accepts connections. An idle server acquires start.lock without blocking,
 rechecks that no client has connected, removes its socket and exits. A client that arrives in the meantime waits for
 start.lock and then starts a new server. This guarantees that there is at most one server and that no client connects to
-one that is exiting.
+one that is exiting. For what happens when these files are deleted, see `coord.server.run.local`.
 
 This module runs the server as a subprocess and does not import it.
 """
@@ -277,14 +277,12 @@ class LocalServer:
         """
         log = self.directory / "server.log"
         excerpt = partial(_log_excerpt, log, log.stat().st_size if log.exists() else 0)
-        child = _children.get(self.directory)
-        if child is not None and child.poll() is not None:
-            child = None  # an earlier server that has since exited
+        child = earlier = _children.get(self.directory)
         while not self._connects():
             if child is not None and child.poll() is not None:
-                if not self._data_locked():
+                if child is not earlier and not self._data_locked():
                     raise LocalServerError(f"the local server exited with status {child.returncode}{excerpt()}")
-                child = None  # another process started one concurrently
+                child = None  # an earlier server has stopped, or another process started one concurrently
             if child is None and self._data_locked():
                 self._check_host()
             elif child is None:

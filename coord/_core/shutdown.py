@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final
 
 
@@ -62,11 +62,25 @@ def hook_worker_exit() -> None:
 
 
 def _shutdown_worker() -> None:
-    # multiprocessing joins threads only after its finalizers, but they may still hold locks.
-    for thread in threading.enumerate():
-        if not thread.daemon and thread not in (threading.current_thread(), threading.main_thread()):
+    # multiprocessing joins threads only after its finalizers, but they may still hold locks. They cannot be joined here
+    # either: the threads of an executor are told to stop only after the finalizers have returned.
+    if _other_threads():
+        with suppress(RuntimeError):  # without a thread, the leases expire
+            threading.Thread(target=_shutdown_after_threads, name="coord-shutdown", daemon=False).start()
+    else:
+        shutdown()
+
+
+def _shutdown_after_threads() -> None:
+    while threads := _other_threads():
+        for thread in threads:
             thread.join()
     shutdown()
+
+
+def _other_threads() -> list[threading.Thread]:
+    ours = (threading.current_thread(), threading.main_thread())
+    return [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each not in ours]
 
 
 atexit.register(shutdown)

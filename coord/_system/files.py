@@ -77,11 +77,12 @@ def copy_permissions(source: Path, target: Path) -> None:
 
 
 def state_directory(name: str) -> Path:
-    """Return the per-user state directory of the application `name`."""
-    import platformdirs
+    """Return the per-user state directory of the application `name`.
 
-    found = platformdirs.user_state_path(name, appauthor=False)
-    return found if found.is_absolute() else Path.home() / ".local" / "state" / name  # XDG_STATE_HOME is relative
+    It depends only on the home directory. Variables such as ``XDG_STATE_HOME`` differ between a shell and cron.
+    """
+    parents = {"darwin": "Library/Application Support", "win32": "AppData/Local"}
+    return Path.home() / parents.get(sys.platform, ".local/state") / name
 
 
 @contextlib.contextmanager

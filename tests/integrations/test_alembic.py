@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 from alembic import command
 from alembic.config import Config
+from alembic.util import CommandError
 
 from coord.integrations.alembic import _enabled_loggers, upgrade_once
 
@@ -49,3 +50,26 @@ def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client)
         with closing(sqlite3.connect(tmp_path / "db")) as database:
             for tenant in tenants:
                 assert database.execute(f"SELECT * FROM {tenant}").fetchall() == [("one",)]
+
+
+def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_client, caplog):
+    def version(*revisions):
+        folder = tmp_path / "".join(revisions)
+        (folder / "versions").mkdir(parents=True)
+        (folder / "env.py").write_text(ENV)
+        for parent, name in zip((None, *revisions), revisions, strict=False):
+            source = f"revision, down_revision = {name!r}, {parent!r}\ndef upgrade(): pass"
+            (folder / f"versions/{name}.py").write_text(source)
+        config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": "t"})
+        config.set_main_option("script_location", str(folder))
+        return config
+
+    old = version("one")
+    upgrade_once(version("one", "two", "three"))
+    upgrade_once(old)
+    assert "the database is at three, which is newer than this application" in caplog.text
+    with pytest.raises(CommandError, match="three"):
+        upgrade_once(version("one", "diverged"))
+    command.upgrade(version("one", "two", "three", "unrecorded"), "head")
+    with pytest.raises(CommandError, match="unrecorded"):
+        upgrade_once(old)

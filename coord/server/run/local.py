@@ -3,6 +3,9 @@
 `coord._client.local_server` starts it and documents the protocol between them. The server holds a lock on ``data.lock``
 until it exits, so there is only one per directory. It stops after `COORD_LOCAL_IDLE` seconds without connections or
 leases (300 by default, 0 for never).
+
+Deleting the directory also deletes that lock. The server therefore stops when its files are gone, and reserves the
+directory's path in a way that cannot be deleted, so that its successor waits for it.
 """
 
 from __future__ import annotations
@@ -16,13 +19,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coord._core.version import __version__
+from coord._core.waiting import Mailbox
 from coord._system.files import try_lock, unlock
+from coord._system.reservation import reserve
 from coord.server.config.server_config import ServerConfig
 from coord.server.run.process import serve
 from coord.server.server import Server
 
 IDLE_SECONDS = 300.0
 SOCKET = "server.sock"
+
+LINGER_SECONDS = 10.0
+"""The longest that a server whose data was deleted delays its successor. It covers locks with the default TTL."""
 
 _PEER_URL = "http://localhost:2380"  # never bound; the member ID is derived from it
 
@@ -33,6 +41,9 @@ class LocalServerFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.socket = directory / SOCKET
+        self._longest_ttl = 0
+        self._lock = -1
+        self._released = False
 
     def acquire(self) -> bool:
         """Become the directory's local server. Return False if there already is one.
@@ -40,8 +51,9 @@ class LocalServerFiles:
         Write the PID now rather than when the server is ready. The file may still hold an earlier server's PID, which
         may have been reused, so stopping this server during startup could kill an unrelated process.
         """
-        if try_lock(self._directory / "data.lock") is None:
+        if (lock := try_lock(self._directory / "data.lock")) is None:
             return False
+        self._lock = lock
         facts = {
             "pid": os.getpid(),
             "host": socket.gethostname(),
@@ -52,6 +64,38 @@ class LocalServerFiles:
         unfinished.write_text(json.dumps(facts) + "\n")
         unfinished.replace(self._directory / "server.json")
         return True
+
+    def wait_for_predecessor(self) -> bool:
+        """Wait until any server whose files were deleted has exited. Return False if ours were deleted as well."""
+        notice = f"waiting for an earlier server to exit, whose files in {self._directory} were deleted\n"
+        reserve(self._directory, on_wait=lambda: sys.stderr.write(notice))
+        return self._has_lock_file()
+
+    def check(self, server: Server) -> None:
+        """Check that the server's files still exist.
+
+        Raises:
+            FileNotFoundError: If one of them was deleted.
+        """
+        if self._released or (self._has_data() and self.socket.exists() and self._has_lock_file()):
+            return
+        lessor = server.member.state.lessor
+        self._longest_ttl = max(map(lessor.granted_ttl, lessor.ids()), default=0)
+        raise FileNotFoundError(f"files in {self._directory} were deleted")
+
+    def outlast_leases(self) -> None:
+        """If the data is gone, wait until its leases have expired. The next server would grant their locks again."""
+        if not self._has_data():
+            Mailbox().wait(min(self._longest_ttl, LINGER_SECONDS))
+
+    def _has_data(self) -> bool:
+        return (self._directory / "data").exists()
+
+    def _has_lock_file(self) -> bool:
+        try:
+            return os.path.samestat(os.fstat(self._lock), (self._directory / "data.lock").stat())
+        except (FileNotFoundError, NotADirectoryError):
+            return False
 
     def release_if_idle(self, server: Server) -> bool:
         """Remove an idle server's socket unless a client is about to connect. Return whether the server may stop.
@@ -66,6 +110,7 @@ class LocalServerFiles:
         if not server.is_idle():
             unlock(handle)
             return False
+        self._released = True
         self.socket.unlink(missing_ok=True)
         return True
 
@@ -87,10 +132,12 @@ def main(argv: Sequence[str]) -> int:
     """Serve the directory given on the command line, and return the exit code."""
     directory = Path(argv[0])
     files = LocalServerFiles(directory)
-    if not files.acquire():
+    if not (files.acquire() and files.wait_for_predecessor()):
         sys.stderr.write(f"another local server is using {directory}\n")
         return 1
-    return serve(configuration(directory), on_idle=files.release_if_idle)
+    code = serve(configuration(directory), on_idle=files.release_if_idle, watchdog=files.check)
+    files.outlast_leases()
+    return code
 
 
 def configuration(directory: Path) -> ServerConfig:

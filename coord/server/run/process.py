@@ -29,11 +29,17 @@ _SWITCH_SECONDS = 0.0002
 """Python's thread switch interval. Under load, the loop and the log writer thread wait this long for each other. With
 the default of 5 ms, a put took 10 ms on a disk with 0.3 ms of latency."""
 
+_WATCHDOG_SECONDS = 0.25
+
+Watchdog = Callable[[Server], None]
+
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _NAMES = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
 
 
-def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = None) -> int:
+def serve(
+    config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = None, watchdog: Watchdog | None = None
+) -> int:
     """Run a server until it is signalled, stays idle too long, or fails. Return the exit code.
 
     Does not return after a signal: like etcd, the process re-raises the signal.
@@ -42,6 +48,7 @@ def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = No
         config: A validated configuration.
         on_idle: Called on the server's loop when it has been idle for ``config.idle_stop_s``; the server stops if this
             returns True.
+        watchdog: Called on the server's loop several times per second. If it raises an error, the server fails.
     """
     try:
         handlers = logs.configure(config.log_level, config.log_format, config.log_outputs)
@@ -51,7 +58,7 @@ def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = No
     sys.setswitchinterval(_SWITCH_SECONDS)
     processes.raise_file_limit()
     try:
-        code, ended_by = event_loops.run(_serve(config, on_idle), prefer_uvloop=True)
+        code, ended_by = event_loops.run(_serve(config, on_idle, watchdog), prefer_uvloop=True)
     finally:
         logs.release(handlers)
         sys.stderr.flush()
@@ -60,7 +67,9 @@ def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = No
     return code
 
 
-async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:
+async def _serve(
+    config: ServerConfig, on_idle: Callable[[Server], bool] | None, watchdog: Watchdog | None
+) -> tuple[int, signal.Signals | None]:
     """Run a server or a proxy.
 
     Returns:
@@ -73,7 +82,7 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
     _handle_signals(received, stopping)
     if config.is_proxy:
         return await _run_proxy(config, stopping), received[0] if received else None
-    code = await _run_server(Server(config, on_idle=on_idle), stopping)
+    code = await _run_server(Server(config, on_idle=on_idle), stopping, watchdog)
     return code, received[0] if received and not code else None
 
 
@@ -90,18 +99,20 @@ def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> 
         event_loops.add_signal_handler(one, partial(on_signal, one))
 
 
-async def _run_server(server: Server, stopping: asyncio.Event) -> int:
+async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdog | None = None) -> int:
     """Start the server, wait until it should stop, and stop it. Return the exit code."""
     ending = asyncio.ensure_future(_first(stopping.wait(), server.wait_stopping()))
-    collector = Periodic(
-        asyncio.get_running_loop(), GC_CHECK_SECONDS, IdleGarbageCollector(lambda: server.calls).check, server.fail
-    )
+    loop = asyncio.get_running_loop()
+    timers = [Periodic(loop, GC_CHECK_SECONDS, IdleGarbageCollector(lambda: server.calls).check, server.fail)]
+    if watchdog is not None:
+        timers.append(Periodic(loop, _WATCHDOG_SECONDS, partial(watchdog, server), server.fail))
     try:
         # A signal must also interrupt startup while it is still waiting for a leader.
         await _first(server.start(), asyncio.shield(ending))
         if server.started:
             freeze_startup_objects()
-            collector.start()
+            for timer in timers:
+                timer.start()
             _notify_ready(server.config)
             await ending
     except (StartError, CoordError, OSError) as error:
@@ -112,7 +123,8 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
         await server.stop()
         return 1
     finally:
-        collector.stop()
+        for timer in timers:
+            timer.stop()
         ending.cancel()
     notify_systemd("STOPPING=1")
     try:

@@ -72,3 +72,30 @@ def test_exit_handlers_registered_after_the_import_run_before_ours(server: Serve
     assert (done.stdout, done.stderr) == ("True\n", "")
     with coord.connect(server.endpoint, namespace=prefix) as client:
         assert client.range("exit", prefix=True).count == 0
+
+
+WORKER_WITH_POOL = """
+import multiprocessing, time
+from concurrent.futures import ThreadPoolExecutor
+import coord
+
+POOL = ThreadPoolExecutor(1)
+
+def work():
+    held = coord.lock("pool", ttl=600).acquire()
+    POOL.submit(lambda: (time.sleep(0.3), print(held.state.name, flush=True)))
+
+worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+worker.start()
+worker.join(30)
+print(worker.exitcode)
+"""
+
+
+def test_a_worker_with_a_thread_pool_finishes_its_work_and_exits(server: ServerProcess, prefix: bytes) -> None:
+    environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
+    command = [sys.executable, "-c", WORKER_WITH_POOL]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr) == ("HELD\n0\n", "")
+    with coord.connect(server.endpoint, namespace=prefix) as client:
+        assert client.range("pool", prefix=True).count == 0

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import socket
 import sys
@@ -19,7 +20,7 @@ import pytest
 
 import coord
 import coord.aio
-from coord._client.local_server import LocalServer
+from coord._client.local_server import LocalServer, default_directory
 from coord.errors import CallTimeout, LocalServerError, NotConfigured, OutcomeUnknown, Unavailable
 from tests.e2e.support.actors import Actor, alive, python
 from tests.support.waiting import PATIENCE, in_thread, until
@@ -152,6 +153,23 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a lock that cannot be deleted")
+def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
+    with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
+        held = first.lock("stock", ttl=2).acquire()
+        shutil.rmtree(local.directory)
+        with second.lock("stock", timeout=PATIENCE):
+            assert held.lost
+
+
+def test_only_the_home_directory_decides_where_the_server_is(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("COORD_LOCAL_DIR", raising=False)
+    for name in ("XDG_STATE_HOME", "LOCALAPPDATA"):
+        monkeypatch.setenv(name, str(tmp_path))
+    assert default_directory().is_relative_to(Path.home())
+    assert not default_directory().is_relative_to(tmp_path)
+
+
 def test_stop_keeps_the_data(local: LocalServer) -> None:
     with coord.connect() as client:
         client.put("kept", "yes")

@@ -246,6 +246,7 @@ def _(stack: contextlib.ExitStack) -> None:
     def done(self: LeaseSession, request: Any, result: Any, error: Any, now: float) -> None:
         if self.phase is Phase.LOST and isinstance(result, int) and not error:
             self.phase = Phase.LIVE
+            self._causes.clear()
             self.proven_until = now + result
         plain(self, request, result, error, now)
 
