@@ -101,6 +101,8 @@ class TokenBucket(ChangeLog[BucketState]):
             WaitTimeout: As soon as it is clear that the tokens will not be available by the deadline.
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
         """
+        if not options.wait:
+            self._backend.check_reachable()
         if not (delay := await self.take(tokens, self._attempt_deadline(options))):
             return
         self._check_delay(delay, options)
@@ -256,7 +258,9 @@ class AsyncRateLimit(Named):
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
             UsageError: If `n` exceeds the burst.
         """
-        return not await run_async(self._bucket.take(self._check_tokens(n), self._deadline(DEFAULT)))
+        tokens = self._check_tokens(n)
+        self._client._backend.check_reachable()
+        return not await run_async(self._bucket.take(tokens, self._deadline(DEFAULT)))
 
     async def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.

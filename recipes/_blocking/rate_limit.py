@@ -79,7 +79,9 @@ class RateLimit(Named):
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
             UsageError: If `n` exceeds the burst.
         """
-        return not run_blocking(self._bucket.take(self._check_tokens(n), self._deadline(DEFAULT)))
+        tokens = self._check_tokens(n)
+        self._client._backend.check_reachable()
+        return not run_blocking(self._bucket.take(tokens, self._deadline(DEFAULT)))
 
     def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.

@@ -19,7 +19,7 @@ def test_a_post_from_another_thread_wakes() -> None:
     box = Mailbox()
     thread = threading.Thread(target=box.post)
     thread.start()
-    box.wait(FOREVER)
+    assert box.wait(FOREVER)
     thread.join()
 
 
@@ -27,12 +27,12 @@ def test_an_asyncio_mailbox_is_posted_from_its_loop_and_from_threads() -> None:
     async def main() -> None:
         box = AsyncMailbox()
         box.post()
-        await box.wait(FOREVER)
+        assert await box.wait(FOREVER)
         thread = threading.Thread(target=box.post)
         thread.start()
-        await box.wait(FOREVER)
+        assert await box.wait(FOREVER)
         thread.join()
-        await box.wait(0)
+        assert not await box.wait(0)
 
     asyncio.run(main())
 

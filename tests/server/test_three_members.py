@@ -129,6 +129,35 @@ def test_a_leader_that_reconnects_soon_after_refusing_is_not_forgotten(tmp_path:
     run(tmp_path, scenario)
 
 
+def test_a_follower_acknowledges_entries_only_after_they_are_synced(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        replica, held = follower.member.replica, list[Any]()
+        await until(lambda: replica.idle and replica.applied == leader.member.replica.applied)
+        persist = replica._log_writer.persist
+
+        def hold(ready: Any, done: Callable[[], None]) -> bool:
+            if not ready.entries:
+                return persist(ready, done)
+            held.append((ready, done))
+            return False
+
+        def acknowledged() -> bool:
+            sent = [message for call in send.call_args_list for message in call.args[0]]
+            return any(each.kind == Kind.APP_RESP and each.index >= ready.entries[0].index for each in sent)
+
+        with patch.object(replica, "send", wraps=replica.send) as send:
+            with patch.object(replica._log_writer, "persist", hold):
+                await put(leader)
+                await until(lambda: bool(held))
+            ready, done = held[0]
+            assert not acknowledged()
+            if persist(ready, done):
+                done()
+            await until(acknowledged)
+
+    run(tmp_path, scenario)
+
+
 # --- Renewals
 
 
@@ -194,15 +223,20 @@ def test_only_leases_that_an_unapplied_entry_changes_wait_for_it(tmp_path: Path,
     run(tmp_path, scenario)
 
 
-def test_a_leader_that_is_cut_off_renews_nothing_and_holds_up_no_follower(tmp_path: Path) -> None:
+@pytest.mark.parametrize("through", [0, 1], ids=["leader", "follower"])
+def test_a_leader_that_is_cut_off_renews_nothing(tmp_path: Path, through: int) -> None:
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
         await grant(leader, 1)
         await until(lambda: other.member.replica.applied == leader.member.replica.applied)
         leader.member.replica.send = lambda messages: None
         with patch.object(leader.member.network, "receive"):
-            async with renewing(follower, [1]) as renewal:
+            async with renewing((leader, follower)[through], [1]) as renewal:
                 await until(lambda: leader.member.replica.pending_count or renewal.done())
                 assert not renewal.done()
+                if not through:
+                    renewal.cancel()
+                    return
+                # A follower does not keep waiting for the old leader.
                 ids = other.member.identity.member_id, leader.member.identity.member_id
                 other.member.replica.step([Message(Kind.TIMEOUT_NOW, *ids, leader.member.replica.term)])
                 assert await renewal == [(1, 1001)]

@@ -346,8 +346,9 @@ def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answe
     pipe_used = calls._connect(None)
     copy = os.dup(pipe_used._socket.fileno())
     pipe_used.close()
-    server.connections[0].ended.acquire(timeout=20)
+    ended = server.connections[0].ended.acquire(timeout=20)
     os.close(copy)
+    assert ended
 
 
 def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:

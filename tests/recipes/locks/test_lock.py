@@ -39,6 +39,37 @@ def test_uncontended_it_takes_two_requests() -> None:
     assert len(client.requests) == 2
 
 
+def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition() -> None:
+    """Keys are reused, so a delayed write can find the key of the next owner."""
+    client = Place().client()
+    with Lock(client, "stock") as first:
+        delayed = first.txn().put("count", "stale").op
+    with Lock(client, "stock") as second:
+        assert second.key == first.key
+        assert not client.place.server.txn(delayed).succeeded
+
+
+def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Place()
+    held, waiter = Lock(place.client(), "stock").acquire(), place.client()
+    commit = waiter._commit
+
+    async def delayed_response(request: Any, *, deadline: float | None) -> Any:
+        monkeypatch.undo()
+        result = await commit(request, deadline=deadline)
+        place.clock.advance(60)
+        return result
+
+    def release() -> None:
+        held.release()
+        monkeypatch.setattr(waiter, "_commit", delayed_response)
+
+    waiter.while_waiting.append(release)
+    began, guard = place.clock.now(), Lock(waiter, "stock").acquire()
+    assert place.clock.now() >= began + 60
+    assert guard.state is LeaseState.HELD
+
+
 def test_it_is_not_reentrant() -> None:
     lock = Lock(Place().client(), "stock")
     with lock:

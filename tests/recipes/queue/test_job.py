@@ -74,6 +74,15 @@ def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(place: Place, meth
     assert mail.depth().total == (method == "nack")
 
 
+def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(place: Place) -> None:
+    mail = mail_queue(place, "x")
+    job = mail.take()
+    lose_responses(place.clients[0], False, then=lambda: place.server.revoke(job.lease))
+    with pytest.raises(JobLost):
+        job.ack()
+    assert drain(Queue(place.client(), "mail")) == ["x"]
+
+
 def test_dead_jobs_can_be_revived_or_discarded(place: Place) -> None:
     mail = mail_queue(place, "a", "b", max_attempts=1)
     mail.take().nack(delay=60, reason="no luck")

@@ -10,7 +10,7 @@ import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.auth_pb2 import Permission
-from coord._wire.statuses import COMPACTED, FUTURE_REVISION, PERMISSION_DENIED_STATUS, Status
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, NOT_LEADER, PERMISSION_DENIED_STATUS, Status
 from coord.server.member import commands
 from coord.server.member.applier import EntryApplier
 from coord.server.member.raft_driver import RaftDriver
@@ -35,8 +35,8 @@ class Member:
         self.machine.compact(3)
         self._applier = EntryApplier(self.machine.sm, cast(RaftDriver, None), pending_ids)
 
-    def do(self, user: str = "", **body: Any) -> tuple[Any, Status | None]:
-        outcome = self._applier.begin(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user)))
+    def do(self, user: str = "", only_in_term: int = 0, **body: Any) -> tuple[Any, Status | None]:
+        outcome = self._applier.begin(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user, 0, only_in_term)))
         _, result, failure = outcome if isinstance(outcome, tuple) else finish(outcome)
         self.machine.check()
         return result, None if failure is None else failure.status
@@ -60,6 +60,17 @@ def test_a_command_is_refused_alike_where_nobody_waits() -> None:
             assert member.do(**body)[1] is None
         assert member.do("ann", **reads_all)[1] == PERMISSION_DENIED_STATUS
         assert member.do("root", **reads_all)[1] is None
+
+
+def test_a_deposed_leader_cannot_revoke_a_lease() -> None:
+    """Its proposal is forwarded to the new leader, which may have renewed the lease (etcd issue 15247)."""
+    revoke = pb.LeaseRevokeRequest(ID=7)
+    for member in both():
+        member.do(lease_grant=pb.LeaseGrantRequest(ID=7, TTL=10))
+        assert member.do(lease_revoke=revoke, only_in_term=TERM - 1)[1] == NOT_LEADER
+        assert 7 in member.machine.sm.lessor
+        assert member.do(lease_revoke=revoke, only_in_term=TERM)[1] is None
+        assert 7 not in member.machine.sm.lessor
 
 
 def both() -> tuple[Member, Member]:

@@ -1,0 +1,43 @@
+"""The real file system is synced. The crash tests use a simulated one, and would not notice if it were not."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import lmdb
+import pytest
+
+import coord
+
+
+@pytest.mark.linux
+def test_a_put_is_synced_to_the_log_before_it_is_acknowledged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[bool] = []
+    sync = os.fdatasync
+
+    def spy(descriptor: int) -> None:
+        synced.append(b"the precious value" in os.pread(descriptor, 1 << 16, 0))
+        sync(descriptor)
+
+    monkeypatch.setattr(os, "fdatasync", spy)
+    with coord.connect(f"embedded://{tmp_path}/data", timeout=30) as client:
+        client.put("k", "the precious value")
+        assert any(synced)
+
+
+def test_the_database_syncs_its_commits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log is purged up to the last commit."""
+    flags: list[dict[str, bool]] = []
+    plain = lmdb.open
+
+    def spy(*args: Any, **options: Any) -> Any:
+        environment = plain(*args, **options)
+        flags.append(dict(environment.flags()))
+        return environment
+
+    monkeypatch.setattr(lmdb, "open", spy)
+    with coord.connect(f"embedded://{tmp_path}/data", timeout=30) as client:
+        client.put("k", "v")
+    assert {(each["sync"], each["metasync"]) for each in flags} == {(True, True)}

@@ -1,0 +1,19 @@
+"""The lease clock."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+
+import pytest
+
+from coord._core import clock
+
+
+@pytest.mark.linux
+def test_the_lease_clock_keeps_running_while_the_machine_is_suspended() -> None:
+    """Otherwise a holder would still trust its lock after resuming. A test cannot suspend the machine."""
+    if sys.platform == "linux":
+        assert isinstance(clock.now, partial)
+        assert (clock.now.func, clock.now.args) == (time.clock_gettime, (time.CLOCK_BOOTTIME,))
