@@ -121,19 +121,17 @@ def test_nobody_there(dead_port: str, kind: str) -> None:
 def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
     def attempt() -> str:
         try:
-            held = f.do(lock.acquire(blocking=False))
+            f.do(f.client.event(key(prefix)).wait(0))
         except CallTimeout as error:
             return "skipped" if "has been unreachable for" in str(error) else "attempted"
-        return "acquired" if held and f.do(held.release()) else "busy"  # a late claim may be ahead for a moment
+        return "answered"
 
     with any_client(kind, own_server.endpoint, timeout=0.5) as f:
-        lock = f.client.lock(key(prefix), ttl=60)
-        until(lambda: attempt() == "acquired", "the lock is acquired")
         with frozen(own_server):
             assert attempt() == "attempted"
             until(lambda: attempt() == "skipped", "calls are no longer attempted")
-        until(lambda: attempt() != "skipped", "the end of the outage is detected")
-        until(lambda: attempt() == "acquired", "calls work again")
+        until(lambda: f.client._history.monitor.outage is None, "the end of the outage is detected without a call")
+        until(lambda: attempt() == "answered", "calls work again")
 
 
 def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:

@@ -156,7 +156,7 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a lock that cannot be deleted")
 def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
-        held = first.lock("stock", ttl=2).acquire()
+        held = first.lock("stock", ttl=6).acquire()
         shutil.rmtree(local.directory)
         with second.lock("stock", timeout=PATIENCE):
             assert held.lost

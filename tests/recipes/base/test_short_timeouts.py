@@ -1,4 +1,4 @@
-"""A short timeout limits the waiting for others, not the first attempt."""
+"""A short timeout limits the waiting for others, not the first attempt. A timeout of 0 fails fast in an outage."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes._blocking.queue.queue import Queue
+from coord.recipes._blocking.rate_limit import RateLimit
 from tests.support.direct_backend import DirectBackend, Place
 
 LATENCY = 0.03
@@ -66,3 +67,20 @@ def test_an_outage_is_not_reported_as_contention() -> None:
     client.failures = [CallTimeout("no response")] * 100
     with pytest.raises(CallTimeout):
         Lock(client, "stock").acquire(timeout=0.02)
+
+
+NON_BLOCKING = CALLS | {
+    "try_acquire": lambda client, _: RateLimit(client, "api", 10).try_acquire(),
+    "rate limit": lambda client, timeout: RateLimit(client, "api", 10).acquire(timeout=timeout),
+}
+
+
+@pytest.mark.parametrize("name", NON_BLOCKING)
+def test_a_non_blocking_call_is_not_attempted_during_a_long_outage(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def unreachable() -> None:
+        raise CallTimeout("unreachable for a while")
+
+    client = DirectBackend(Place(), 1)
+    monkeypatch.setattr(client, "check_reachable", unreachable)
+    with pytest.raises(CallTimeout, match="unreachable for a while"):
+        NON_BLOCKING[name](client, 0)
