@@ -19,9 +19,9 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.backend import BackendBase
 from coord._client.calls import Call
 from coord._client.connection.connection import AsyncConnection
-from coord._client.connection.outage import OutageBreaker
 from coord._client.leases.sender import Revive
 from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread
+from coord._client.outage import OutageBreaker
 from coord._client.watch_stream.hub import AsyncHub, BlockingHub
 from coord._core import clock
 from coord._core.backend import Session

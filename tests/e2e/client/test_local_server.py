@@ -157,9 +157,11 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
         held = first.lock("stock", ttl=6).acquire()
+        valid_until = time.monotonic() + held.remaining()
         shutil.rmtree(local.directory)
         with second.lock("stock", timeout=PATIENCE):
             assert held.lost
+            assert time.monotonic() >= valid_until, "a holder that was paused would not have noticed"
 
 
 def test_only_the_home_directory_decides_where_the_server_is(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -35,7 +35,8 @@ class Member:
         self.machine.compact(3)
         self._applier = EntryApplier(self.machine.sm, cast(RaftDriver, None), pending_ids)
 
-    def do(self, user: str = "", only_in_term: int = 0, **body: Any) -> tuple[Any, Status | None]:
+    def do(self, user: str = "", **body: Any) -> tuple[Any, Status | None]:
+        only_in_term = body.pop("only_in_term", 0)
         outcome = self._applier.begin(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user, 0, only_in_term)))
         _, result, failure = outcome if isinstance(outcome, tuple) else finish(outcome)
         self.machine.check()

@@ -29,12 +29,12 @@ def test_a_put_is_synced_to_the_log_before_it_is_acknowledged(tmp_path: Path, mo
 
 def test_the_database_syncs_its_commits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is purged up to the last commit."""
-    flags: list[dict[str, bool]] = []
+    flags: list[Any] = []
     plain = lmdb.open
 
     def spy(*args: Any, **options: Any) -> Any:
         environment = plain(*args, **options)
-        flags.append(dict(environment.flags()))
+        flags.append(environment.flags())
         return environment
 
     monkeypatch.setattr(lmdb, "open", spy)
