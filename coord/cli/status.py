@@ -37,7 +37,8 @@ def status(options: Options, cluster: bool) -> None:
             ("ENDPOINT", "HEALTH", "VERSION", "DB SIZE", "LEADER", "TERM", "INDEX", "REVISION", "ERRORS"),
             (_row(endpoint, answer) for endpoint, answer in answers),
         )
-    if any(isinstance(answer, ServerStatus) and not answer.leader for _, answer in answers):
+    statuses = [answer for _, answer in answers if isinstance(answer, ServerStatus) and not answer.disk_full]
+    if statuses and not any(each.leader for each in statuses):
         output.problem(NO_LEADER)
     healthy = all(isinstance(answer, ServerStatus) and not answer.errors for _, answer in answers)
     sys.exit(0 if healthy else 1)

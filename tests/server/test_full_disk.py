@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -89,6 +90,21 @@ def test_members_that_cannot_reach_each_other_are_no_quorum(tmp_path: Path) -> N
         set_full(leader, True)
         await until(lambda: alarms(leader))
         assert leader.member.replica.is_leader
+
+    run(tmp_path, scenario)
+
+
+def test_a_member_that_is_cut_off_raises_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(full_disk, "_TIMEOUT_SECONDS", 0.02)
+
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        network = follower.member.network
+        network._peers.set_members({})
+        with patch.object(network, "resume", wraps=network.resume) as resume:
+            set_full(follower, True)
+            await until(lambda: resume.call_count > 1)
+        assert follower.member.full_disk.out_of_service
+        assert not follower.member._alarm._proposer.in_progress
 
     run(tmp_path, scenario)
 

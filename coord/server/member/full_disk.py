@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from coord._wire.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
@@ -99,17 +100,24 @@ class FullDisk:
                 self._set_out_of_service(True)
                 await self._network.resign(_TIMEOUT_SECONDS)
             elif failures >= _ATTEMPTS:
-                self._return_to_service()
-                self._raise_alarm()
+                await self._rejoin_with_alarm()
             await asyncio.sleep(POLL_SECONDS)  # also lets the pending requests finish
             if not failures:
                 self._network.suspend()
             self._log_writer.maintain()  # the member's own timer does not run until it has started
-        self._return_to_service()
-
-    def _return_to_service(self) -> None:
         self._network.resume()
         self._set_out_of_service(False)
+
+    async def _rejoin_with_alarm(self) -> None:
+        """A member that is cut off or cannot catch up stays out: its alarm would only block the others later."""
+        self._network.resume()
+        with suppress(Refused, TimeoutError):
+            if self.out_of_service:
+                async with asyncio.timeout(_TIMEOUT_SECONDS):
+                    await self._replica.wait_linearizable()
+            if self.is_full:
+                self._set_out_of_service(False)
+                self._raise_alarm()
 
     def _set_out_of_service(self, out: bool) -> None:
         if out == self.out_of_service:

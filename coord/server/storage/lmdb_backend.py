@@ -11,7 +11,7 @@ from typing import Any
 
 import lmdb
 
-from coord._system.files import SPARSE_MAPS
+from coord._system.files import SPARSE_MAPS, make_private_directory, open_private
 from coord.server.runtime.invariant import invariant
 from coord.server.storage.backend import FORMAT, Bucket
 from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
@@ -26,6 +26,7 @@ OVERLAY_LIMIT = 128 << 20
 _MAP_RESERVE = 16 << 20  # added to the estimated size of a flush, for free lists and split pages
 _FLUSH_PAGES = 4  # a flush may copy each record's path to the root before freeing the old pages
 _READERS_MAX = 512
+_LOCK_FILE_BYTES = 64 * (_READERS_MAX + 2)  # a cache line for each reader, and a header
 _COPY = "copy"
 
 
@@ -82,8 +83,9 @@ class LmdbBackend:
         """
         database_files = files.database(directory)
         try:
+            _create_lock_file(database_files.directory / "lock.mdb")
             environment = _open_environment(database_files, map_size or default_map_size(0))
-        except lmdb.Error as error:
+        except (lmdb.Error, OSError) as error:
             raise BackendFailed(f"{directory} cannot be opened: {error}") from error
         try:
             environment.reader_check()
@@ -299,6 +301,19 @@ class LmdbBackend:
         self._read_transaction.abort()
         self._environment.set_mapsize(max(2 * map_size, need))
         self._read_transaction = self._environment.begin()
+
+
+def _create_lock_file(path: Path) -> None:
+    """LMDB would create a sparse file and map it. On a full disk, the first access would then raise SIGBUS."""
+    if path.exists():
+        return
+    make_private_directory(path.parent)
+    try:
+        with open(open_private(path, os.O_CREAT | os.O_EXCL), "wb") as file:
+            file.write(bytes(_LOCK_FILE_BYTES))
+    except OSError:
+        path.unlink(missing_ok=True)
+        raise
 
 
 def _open_environment(database_files: DatabaseFiles, map_size: int) -> lmdb.Environment:

@@ -115,3 +115,20 @@ def test_a_disk_that_really_fills_up(small_disk: Path) -> None:
     assert again.recovered["alarms"] == [NOSPACE]
     run.check(again, killed=False)
     run.finish()
+
+
+OPEN_DATABASE = """
+import pathlib, sys
+from coord.server.storage.files import RealFiles
+from coord.server.storage.lmdb_backend import LmdbBackend
+LmdbBackend.open(RealFiles(), pathlib.Path(sys.argv[1]))
+"""
+
+
+def test_a_full_disk_does_not_kill_a_process_that_creates_a_database(small_disk: Path) -> None:
+    """A member does this to receive a snapshot."""
+    with pytest.raises(OSError, match="No space"):
+        (small_disk / "other").write_bytes(bytes(13 << 20))
+    command = [sys.executable, "-c", OPEN_DATABASE, str(small_disk)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.returncode, "BackendFailed" in ended.stderr) == (1, True)
