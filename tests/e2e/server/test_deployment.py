@@ -72,6 +72,42 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     assert not is_healthy(server)
 
 
+def documented(page: str, heading: str) -> list[str]:
+    """The commands in the first block under a heading in docs/operations."""
+    section = (ROOT / "docs/operations" / page).read_text().partition(f"# {heading}\n")[2]
+    return re.findall(r"^(?:\$ )?(coord .*?)(?: …| +#.*)?$", section.split("```")[1], re.M)
+
+
+FILL = """
+import coord
+with coord.connect(timeout=60) as client:
+    while True:
+        client.put("key", bytes(100_000))
+"""
+
+
+def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -> None:
+    [command] = documented("backups.md", "Schedule backups")
+    variables = VARIABLES | {"ETCD_QUOTA_BACKEND_BYTES": "2000000"}
+    server = host.start("coord", shlex.split(command), variables, {"/var/lib/coord": host.volume("data")}, USER)
+    server.wait_for("saved a backup", PATIENCE)
+
+    def run(command: str, status: int = 0) -> str:
+        ended = server.run("env", f"--chdir={host.home}", *shlex.split(command), "--command-timeout=60")
+        assert ended.returncode == status, ended
+        return ended.stdout
+
+    assert "SpaceExceeded" in server.run("python", "-c", FILL).stderr
+    show, compact, *rest = documented("server.md", "Keep the database small")
+    [revision] = re.findall(r"(\d+) +memberID", run(show, status=1))
+    for command in (re.sub(r"\d+", revision, compact), *rest, "coord put key value"):
+        run(command)
+    _, shown = map(run, documented("backups.md", "Save a snapshot"))
+    assert f" {int(revision) + 1} " in shown
+    [scheduled] = host.volume("data").glob("backups/*.db")
+    run(f"coord snapshot status {scheduled}")
+
+
 def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: Host) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
 
