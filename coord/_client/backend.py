@@ -11,6 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
+from coord._client.http2.dialing import SILENT
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.keeper import Keeper, Outcome
 from coord._client.leases.ledger import Ledger, Ticket
@@ -87,6 +88,10 @@ class BackendBase(Backend):
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         """Commit a `Txn` or a `Join`."""
 
+    async def _commit_repeatable(self, request: Any, *, deadline: float | None) -> Any:
+        """Like `_commit`, for a caller that repeats the request after `OutcomeUnknown`."""
+        return await self._commit(request, deadline=deadline)
+
     @abstractmethod
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         """Delete keys, even if the caller is cancelled, and return how many existed."""
@@ -124,9 +129,10 @@ class BackendBase(Backend):
     def check_reachable(self) -> None:
         """See `Backend.check_reachable`. Without a network, there are no outages to remember."""
 
-    async def txn(self, request: Txn, *, deadline: float | None) -> TxnResult:
+    async def txn(self, request: Txn, *, deadline: float | None, repeatable: bool = False) -> TxnResult:
         """See `Backend.txn`."""
-        result: TxnResult = await self._commit(request, deadline=deadline)
+        commit = self._commit_repeatable if repeatable else self._commit
+        result: TxnResult = await commit(request, deadline=deadline)
         return result
 
     async def sleep(self, *, until: float, session: Session | None = None) -> None:
@@ -172,7 +178,7 @@ class BackendBase(Backend):
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
         ledger.begin_claim(ticket, give_up)
         try:
-            result = await self._commit(request, deadline=give_up)
+            result = await self._commit_repeatable(request, deadline=give_up)
         except OutcomeUnknown:
             session.check()
             raise
@@ -191,16 +197,22 @@ class BackendBase(Backend):
 
     async def withdraw(self, *tickets: Any) -> bool:
         """See `Backend.withdraw`."""
+        return await self._withdraw(tickets, self.now() + CLEANUP_SECONDS)
+
+    async def _withdraw(self, tickets: Sequence[Any], give_up: float) -> bool:
         sent = self.now()
         leaving: dict[bytes, Ticket] = {}
         for ticket in tickets:
-            if ticket.ledger.release(ticket, sent + CLEANUP_SECONDS):
+            if ticket.ledger.release(ticket, give_up):
                 leaving[ticket.key] = ticket
         if not leaving:
             return True
         try:
-            found = await self._delete(tuple(leaving), sent + CLEANUP_SECONDS)
+            found = await self._delete(tuple(leaving), give_up)
         except CoordError as error:
+            if error.facts.get("text") == SILENT.text:
+                # Releasing a ticket again tells the ledger of the second deletion, so that the key is not reused.
+                return await self._withdraw(tuple(leaving.values()), give_up)
             if isinstance(error, HistoryLost):
                 self.keeper.lose_all("history")
             return True

@@ -45,6 +45,8 @@ class Call(NamedTuple, Generic[T]):
         linearizable: Whether the response reflects every previously acknowledged write.
         done_error: The error that, when returned for a retry, proves that an earlier attempt was applied.
         metadata: Sent in addition to the token.
+        repeatable: Whether the caller repeats this write after `OutcomeUnknown`. It then gets that error as soon as the
+            member is silent, instead of at the deadline.
     """
 
     method: Method
@@ -54,6 +56,7 @@ class Call(NamedTuple, Generic[T]):
     linearizable: bool = False
     done_error: type[CoordError] | None = None
     metadata: tuple[tuple[str, str], ...] = ()
+    repeatable: bool = False
 
     def raise_unless_done(self, error: CoordError) -> None:
         """Raise the call's error, unless it proves that an earlier attempt was applied.
@@ -106,20 +109,22 @@ def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
     """Delete these keys in one transaction. The result is the number of keys that existed."""
     if len(keys) == 1:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
-        return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True)
+        return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True, repeatable=True)
     request = convert.request(Txn(then=tuple(map(Delete, keys))), namespace)
-    return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True)
+    return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True, repeatable=True)
 
 
-def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
+def txn(op: Txn | Join, namespace: bytes = b"", *, repeatable: bool = False) -> Call[Any]:
     """Commit a transaction. A read-only transaction is retried like a read."""
     if isinstance(op, Join):
-        return Call(methods.KV_TXN, convert.join_request(op, namespace), convert.joined, write=True, linearizable=True)
+        request = convert.join_request(op, namespace)
+        return Call(methods.KV_TXN, request, convert.joined, write=True, linearizable=True, repeatable=repeatable)
     writes = op.writes
     # If all reads are serializable, or there are none, the member responds from its local state.
     linearizable = writes or any(not (isinstance(each, Get) and each.serializable) for each in op.then + op.otherwise)
     read = partial(convert.txn_result, namespace=namespace)
-    return Call(methods.KV_TXN, convert.request(op, namespace), read, write=writes, linearizable=linearizable)
+    request = convert.request(op, namespace)
+    return Call(methods.KV_TXN, request, read, write=writes, linearizable=linearizable, repeatable=repeatable)
 
 
 def compact(revision: int, *, physical: bool) -> Call[None]:

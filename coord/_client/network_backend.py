@@ -93,6 +93,9 @@ class _NetworkBackend(BackendBase):
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         return await self._send(calls.txn(request, self._namespace), deadline)
 
+    async def _commit_repeatable(self, request: Any, *, deadline: float | None) -> Any:
+        return await self._send(calls.txn(request, self._namespace, repeatable=True), deadline)
+
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         """See `Backend.grant`."""
         return (await self._send(calls.grant(math.ceil(ttl), 0), deadline)).id

@@ -225,8 +225,11 @@ class Backend(Protocol):
         """
         ...
 
-    async def txn(self, request: Txn, *, deadline: float | None) -> TxnResult:
+    async def txn(self, request: Txn, *, deadline: float | None, repeatable: bool = False) -> TxnResult:
         """Commit a transaction. An attempt is retried only if it definitely had no effect.
+
+        A caller that repeats the transaction after `OutcomeUnknown` sets `repeatable`. It then gets that error as soon
+        as the member is found silent, instead of at the deadline.
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
@@ -290,7 +293,7 @@ class Backend(Protocol):
 
         Raises:
             LeaseLost: If the ticket's session is lost.
-            CoordError: As in `txn`.
+            CoordError: As in a `txn` that is `repeatable`.
         """
         ...
 

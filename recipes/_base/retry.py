@@ -86,7 +86,7 @@ class Retrier:
 
     async def txn(self, request: Txn) -> TxnResult:
         """Commit a transaction whose conditions fail if it has already been applied."""
-        return await self.repeat(partial(self.backend.txn, request))
+        return await self.repeat(partial(self.backend.txn, request, repeatable=True))
 
     async def swap(self, key: bytes, seen: KeyValue | None, value: bytes) -> tuple[bool, KeyValue | None]:
         """Write a key unless it has changed since it was `seen`. Return whether it was written, and its new state.
@@ -124,7 +124,8 @@ class Retrier:
         Raises:
             OutcomeUnknown: Instead of `CallTimeout` or `LeaseLost`, if an attempt may have been applied.
         """
-        send = self.backend.txn if ticket is None else partial(self.backend.claim, ticket)
+        send: Callable[..., Awaitable[TxnResult]]
+        send = partial(self.backend.txn, repeatable=True) if ticket is None else partial(self.backend.claim, ticket)
         try:
             while True:
                 self.in_doubt = True  # remains set if the request is interrupted

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -16,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from coord._client.address import Endpoint
 from coord._client.calls import Call, no_result
+from coord._client.connection.failover import AsyncFailover
 from coord._client.connection.history import History
 from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
@@ -172,6 +174,8 @@ class AsyncConnection(_AsyncOwner):
             error = raised
             raise
         finally:
+            for earlier in attempts.earlier:
+                earlier.close()
             if events.listeners:
                 seconds = now() - attempts.started
                 events.emit(events.CallEnded(call.method.name, attempts.endpoint.address, seconds, error))
@@ -204,15 +208,20 @@ class AsyncConnection(_AsyncOwner):
         attempts = self.core.begin(Call(method, request, no_result), deadline, once=True, pinned=endpoint)
         pool = self._pool(attempts.endpoint)
         message = None if request is None else request.SerializeToString()
+        failover = self._failover(attempts)
         try:
             if not pool.ready:
-                await self._connect(pool, attempts)
+                await self._connect(pool, attempts, failover)
             metadata += await self._token(pool, attempts)
-            opened = await pool.stream(method.path, message, self.core.until(attempts, CONNECT_SHARE), metadata, waker)
+            until, leave = (
+                self.core.until(attempts, CONNECT_SHARE),
+                None if failover is None else failover.stop_connecting,
+            )
+            opened = await pool.stream(method.path, message, until, metadata, waker, leave)
         except Broken as failure:
             self.core.report(attempts, failure)
             attempts.give_up(failure, now())
-        return AsyncStream(self.core, attempts, opened, pool)
+        return AsyncStream(self.core, attempts, opened, pool, failover)
 
     async def close(self) -> None:
         """Fail all calls and streams with `ClosedError`. Idempotent.
@@ -236,11 +245,12 @@ class AsyncConnection(_AsyncOwner):
         """
         core, call = self.core, attempts.call
         pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
+        failover = self._failover(attempts)
         if not pool.ready or now() - pool.used > IDLE_SECONDS:
-            await self._connect(pool, attempts)
+            await self._connect(pool, attempts, failover)
         metadata = call.metadata if core.login.user is None else call.metadata + await self._token(pool, attempts)
         until = attempts.deadline if call.write else core.until(attempts, READ_SHARE)
-        response = await self._exchange(pool, call.method, call.request, until, metadata)
+        response = await self._exchange(pool, call.method, call.request, until, metadata, failover)
         pool.used = now()
         if not pool.ready:
             core.worked(pool)
@@ -280,16 +290,22 @@ class AsyncConnection(_AsyncOwner):
             pool.close()  # close() may not have seen it
         return pool
 
-    async def _connect(self, pool: AsyncPool, attempts: Attempts) -> None:
+    def _failover(self, attempts: Attempts) -> AsyncFailover | None:
+        return None if self.core.patient or attempts.pinned else AsyncFailover(self.core, attempts, self._pool)
+
+    async def _connect(self, pool: AsyncPool, attempts: Attempts, failover: AsyncFailover | None) -> None:
         """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
             Broken: If the server does not respond.
         """
+        if failover is not None and await failover.earlier_answer() is not None:
+            return
         until = self.core.until(attempts, CONNECT_SHARE)
-        if not await pool.connect(until):
+        if not await pool.connect(until, None if failover is None else failover.stop_connecting):
+            check = pool.call if failover is None else failover.check
             try:
-                answer = await pool.call(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
+                answer = await check(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
             except Broken as failure:
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
@@ -297,20 +313,34 @@ class AsyncConnection(_AsyncOwner):
                 raise Broken(status.unreached(answer.text), sent=False)  # from a proxy that cannot reach the server
         self.core.worked(pool)
 
-    async def _exchange(self, pool: AsyncPool, method: Method, request: Any, until: float | None, token: Any) -> Any:
-        ask = pool.call_on_stream if method.kind is methods.Kind.BIDI else pool.call
-        message = request.SerializeToString()
+    async def _exchange(
+        self,
+        pool: AsyncPool,
+        method: Method,
+        request: Any,
+        until: float | None,
+        token: Any,
+        failover: AsyncFailover | None = None,
+    ) -> Any:
+        ask = pool.call if failover is None else failover.send
+        if method.kind is methods.Kind.BIDI:
+            ask = pool.call_on_stream
+        message, sent_at = request.SerializeToString(), now()
         try:
             answer = await ask(method.path, message, until, token)
             if answer is status.NOT_TAKEN:  # the server closed the connection first, for example at a request limit
                 answer = await ask(method.path, message, until, token)
         except Broken as failure:
             pool.ready = False
-            if failure.status is not TIMED_OUT:
+            if failure.status is TIMED_OUT:
+                pool.failed(TIMED_OUT, sent_at)
+            else:
                 pool.drop_idle()
             raise
-        if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE:
-            pool.ready = False  # The status may come from a proxy, so check the server before the next call.
+        if isinstance(answer, Status):
+            pool.failed(answer, sent_at)
+            if answer.code == statuses.UNAVAILABLE:
+                pool.ready = False  # The status may come from a proxy, so check the server before the next call.
         return _parse(method, answer)
 
     async def _token(self, pool: AsyncPool, attempts: Attempts) -> Metadata:
@@ -390,11 +420,14 @@ class AsyncStream:
         attempts: Its endpoint, and the token with which it was opened.
     """
 
-    def __init__(self, core: Core, attempts: Attempts, raw: AsyncRawStream, pool: AsyncPool) -> None:
+    def __init__(
+        self, core: Core, attempts: Attempts, raw: AsyncRawStream, pool: AsyncPool, failover: AsyncFailover | None
+    ) -> None:
         self.attempts = attempts
         self._core = core
         self._raw = raw
         self._pool = pool
+        self._failover = failover
 
     def send(self, message: Any) -> None:
         """Send another request.
@@ -428,6 +461,18 @@ class AsyncStream:
         self._core.worked(self._pool)
         return response
 
+    async def check(self) -> float | None:
+        """Check for silence after `receive` has returned None.
+
+        Returns when to check again, or None if the stream should be opened on another member.
+        """
+        return math.inf if self._failover is None else await self._failover.check_stream(self._raw)
+
+    def timed_out(self) -> None:
+        """Record that the server did not respond on this stream, so that the next one uses a new connection."""
+        self._pool.failed(TIMED_OUT, self.attempts.started)
+        self._core.endpoints.failed(self.attempts.endpoint, now())
+
     def cancel(self) -> None:
         """Close the stream. Idempotent."""
         self._raw.cancel()
@@ -437,5 +482,6 @@ class AsyncStream:
         self._pool.ready = False
         if broken_connection:
             self._pool.drop_idle()
+        self._pool.failed(failure.status, self.attempts.started)
         self._core.report(self.attempts, failure)
         self.attempts.give_up(failure, now())

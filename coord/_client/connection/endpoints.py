@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 from collections.abc import Collection, Sequence
@@ -15,6 +16,12 @@ REST_FIRST: Final = 0.5
 
 REST_LIMIT: Final = 30.0
 """Maximum number of seconds to avoid an endpoint."""
+
+REST_SILENT: Final = 5.0
+"""Minimum number of seconds to avoid a silent endpoint. Unlike a refused connection, each further try takes time."""
+
+SEARCH_INTERVAL: Final = 0.5
+"""Seconds between searches for a member that responds, so that a slow cluster is not flooded with connections."""
 
 
 @dataclass(slots=True)
@@ -42,6 +49,9 @@ class Endpoints:
         self.current: Endpoint | None = None
         self._rng = rng
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
+        self._candidates = rng.sample(self.all, len(self.all))  # least recently tried first
+        self._next_search = -math.inf
+        self._switched = self.all[0], -math.inf
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
 
     def choose(self, now: float, avoid: Collection[Endpoint] = ()) -> Endpoint:
@@ -77,6 +87,31 @@ class Endpoints:
                 rest.until = now + seconds * (0.5 + self._rng.random() / 2)
             if self.current == endpoint:
                 self.current = None
+
+    def candidate(self, now: float, avoid: Collection[Endpoint]) -> Endpoint | None:
+        """Return an endpoint that might replace a silent one, or None if there is none or the last try was recent."""
+        with self._lock:
+            usable = [each for each in self._candidates if each not in avoid and self._rests[each].until <= now]
+            if now < self._next_search or not usable:
+                return None
+            self._next_search = now + SEARCH_INTERVAL
+            chosen = next((each for each in usable if each == self.current), usable[0])
+            self._candidates = [*(each for each in self._candidates if each != chosen), chosen]
+            return chosen
+
+    def switch(self, endpoint: Endpoint, now: float) -> None:
+        """Use a candidate that has responded promptly."""
+        self.current, self._switched = endpoint, (endpoint, now)
+
+    def confirmed(self, now: float) -> bool:
+        """Return whether the current endpoint has just responded promptly, so that no search is needed."""
+        endpoint, switched_at = self._switched
+        return endpoint == self.current and now - switched_at < 2 * SEARCH_INTERVAL
+
+    def silent(self, endpoint: Endpoint, now: float) -> None:
+        """Avoid an endpoint that was replaced because of silence."""
+        rest = self._rests[endpoint]
+        rest.until = max(rest.until, now + REST_SILENT)
 
     def others(self, endpoint: Endpoint, now: float, avoid: Collection[Endpoint] = ()) -> bool:
         """Return whether another endpoint is worth trying."""

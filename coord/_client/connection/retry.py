@@ -60,6 +60,7 @@ class Attempts:
         logins: Number of attempts rejected because of an invalid token.
         delay: The last pause between two rounds of attempts, without jitter.
         avoid: Endpoints that failed in this round and should be tried last.
+        earlier: The attempts of a read that are still open on silent or slow members.
     """
 
     call: Call[Any]
@@ -75,6 +76,7 @@ class Attempts:
     logins: int = 0
     delay: float = 0.0
     avoid: frozenset[Endpoint] = frozenset()
+    earlier: tuple[Any, ...] = ()
 
     def failed(self, failure: Broken, now: float, *, fresh: bool, can_login: bool) -> float:
         """Return the seconds to wait before the next attempt.

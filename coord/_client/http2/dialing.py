@@ -15,7 +15,8 @@ import os
 import socket
 import ssl
 import threading
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from coord._client.address import Endpoint
@@ -45,6 +46,18 @@ KEEPALIVE_TIMEOUT_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 10.0
 """Connections idle for longer than this are not reused, since a firewall may have silently dropped them."""
 
+CHECK_SECONDS: Final = 0.25
+"""How long a call waits before a health check is sent next to it, and how long that check may take."""
+
+GREETING_SECONDS: Final = 2 * CHECK_SECONDS
+"""A server is silent if a new connection gets no response for this long."""
+
+RETIRE_INTERVAL: Final = 2.0
+"""Minimum seconds between two retirements of the connections to one address."""
+
+RETIRE_TIMEOUT: Final = 0.99
+"""A shorter timeout says little about the server. One of a second has partly elapsed when the request is sent."""
+
 RECEIVE_BYTES: Final = 1 << 16
 """Read size. Python allocates this much per read. At 128 KiB and above, the C library maps new pages each time, which
 slows calls down by a third."""
@@ -57,10 +70,14 @@ servers disconnect clients that send several without a call in between."""
 _SILENT_SERVER: Final = "the server accepts connections but does not respond"
 DEAD_SERVER: Final = "the server stopped responding"
 TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
+SILENT: Final = Status(statuses.UNAVAILABLE, "the member is silent, and another one responds")
 
 Metadata = tuple[tuple[str, str], ...]
 
 _REMEMBERED_HEADERS: Final = 100
+
+_TIMER_SLACK: Final = 0.02
+"""A check that is almost due is sent immediately, or its caller would take the elapsed time for silence."""
 
 _CERTIFICATE_ALERTS: Final = ("CERTIFICATE", "UNKNOWN_CA")
 """Substrings of the TLS alerts sent when a client certificate is missing or rejected."""
@@ -168,7 +185,7 @@ SocketAddress = tuple[int, Any]
 """The address family, and the argument of `socket.connect` for that family."""
 
 
-class PoolBase:
+class PoolBase(ABC):
     """Base class of the threaded and asyncio connection pools.
 
     Attributes:
@@ -186,11 +203,29 @@ class PoolBase:
         self.address = Address(endpoint.address)
         self.closed = self.ready = False
         self.used = 0.0
+        self._retired_at = -math.inf
         self._tls = tls or Tls()
         # Go's HTTP/2 server rejects a Unix socket path as a malformed host.
         self._authority = "localhost" if endpoint.address.startswith(_UNIX) else endpoint.address
         self._context: tuple[tuple[int, ...], ssl.SSLContext] | None = None
         self._headers: dict[tuple[str, Metadata, int | None], bytes] = {}
+
+    @abstractmethod
+    def drop_idle(self) -> None:
+        """Use new connections for future calls. Calls in progress may finish."""
+
+    def failed(self, why: Status, sent_at: float) -> None:
+        """Retire the connections if a call timed out or found no leader.
+
+        Behind a load balancer, a new connection may reach a member that still has its peers.
+        """
+        instant = now()
+        timed_out = why.code == statuses.DEADLINE_EXCEEDED or why.text.startswith(statuses.TIMED_OUT.text)
+        stuck = why.text == statuses.NO_LEADER.text or (timed_out and instant - sent_at >= RETIRE_TIMEOUT)
+        # A call from before the last retirement says nothing about the current connections.
+        if stuck and sent_at >= self._retired_at and instant - self._retired_at >= RETIRE_INTERVAL:
+            self._retired_at = instant
+            self.drop_idle()
 
     def headers(self, path: str, until: float | None, metadata: Metadata) -> bytes:
         """Return the headers for a call to `path` with deadline `until`. Most calls share the same headers."""
@@ -215,6 +250,31 @@ class PoolBase:
         if self._context is None or self._context[0] != stamps:
             self._context = stamps, ssl_context(self._tls)
         return SecureExchange(self._context[1], self._tls.server_name or _split(self._authority)[0] or "localhost")
+
+
+class SilenceCheck:
+    """Decides when to send a health check on a connection, and when its server counts as silent."""
+
+    __slots__ = ("_sent_at",)
+
+    def __init__(self) -> None:
+        self._sent_at = -math.inf
+
+    def silent_at(self, heard: float, quiet: float, patience: float, send: Callable[[], None]) -> float:
+        """Send a check if one is due. Return when to call again, which is in the past if the server is silent.
+
+        Args:
+            heard: When data was last received. Any data counts as a response.
+            quiet: Seconds without data after which a check is sent.
+            patience: Seconds that the response may take.
+            send: Sends the check.
+        """
+        if self._sent_at <= heard:
+            if (due := heard + quiet) > now() + _TIMER_SLACK:
+                return due
+            self._sent_at = now()
+            send()
+        return self._sent_at + patience
 
 
 class Address:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
-from coord._client.http2.dialing import DEAD_SERVER, TIMED_OUT, Metadata, PoolBase
+from coord._client.http2.dialing import DEAD_SERVER, GREETING_SECONDS, SILENT, TIMED_OUT, Metadata, PoolBase
 from coord._client.http2.exchange import Broken, Exchange, StreamCall, UnaryCall
 from coord._client.tls import Tls
 from coord._core import fork
@@ -34,6 +36,9 @@ _GRACE_SECONDS: Final = 1.0
 
 AsyncWaker = AsyncMailbox
 """Wakes a task that is waiting for a response. See `coord._client.http2.transport_threads.Waker`."""
+
+AsyncLeave = Callable[[], Awaitable[bool]]
+"""See `coord._client.http2.transport_threads.Leave`."""
 
 
 class AsyncPool(PoolBase):
@@ -60,12 +65,27 @@ class AsyncPool(PoolBase):
 
     async def call(self, path: str, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
         connection = self._usable() or await self._connect(until)
-        return await connection.call(self.headers(path, until, metadata), message, until)
+        call = AsyncOpenCall(connection, until)
+        connection.start(call, self.headers(path, until, metadata), message)
+        try:
+            answer = await call.wait()
+        finally:
+            call.close()
+        assert answer is not None
+        return answer
 
-    async def connect(self, until: float | None) -> bool:
+    async def begin(
+        self, path: str, message: bytes, until: float | None, metadata: Metadata, leave: AsyncLeave
+    ) -> AsyncOpenCall:
+        connection = self._usable() or await self._connect(until, leave)
+        call = AsyncOpenCall(connection, until)
+        connection.start(call, self.headers(path, until, metadata), message)
+        return call
+
+    async def connect(self, until: float | None, leave: AsyncLeave | None = None) -> bool:
         if self._usable():
             return False
-        await self._connect(until)
+        await self._connect(until, leave)
         return True
 
     async def call_on_stream(
@@ -82,9 +102,15 @@ class AsyncPool(PoolBase):
         return answer
 
     async def stream(
-        self, path: str, message: bytes | None, until: float | None, metadata: Metadata, waker: AsyncWaker | None = None
+        self,
+        path: str,
+        message: bytes | None,
+        until: float | None,
+        metadata: Metadata,
+        waker: AsyncWaker | None = None,
+        leave: AsyncLeave | None = None,
     ) -> AsyncRawStream:
-        connection = self._usable() or await self._connect(until)
+        connection = self._usable() or await self._connect(until, leave)
         stream = AsyncRawStream(connection, waker or AsyncWaker(), open_ended=message is None)
         connection.start(stream, self.headers(path, None, metadata), message)
         return stream
@@ -108,7 +134,7 @@ class AsyncPool(PoolBase):
             self.drop_idle()
         return self._connection
 
-    async def _connect(self, until: float | None) -> SharedConnection:
+    async def _connect(self, until: float | None, leave: AsyncLeave | None = None) -> SharedConnection:
         """Wait for a new connection. Concurrent callers share one attempt."""
         if self.closed:
             raise ClosedError("the client was closed during the call")
@@ -116,7 +142,12 @@ class AsyncPool(PoolBase):
             self._connecting = asyncio.create_task(self._new_connection(), name="coord-connect")
             self._connecting.add_done_callback(self._connected)
         connecting = self._connecting
-        await asyncio.wait([connecting], timeout=None if until is None else max(0.0, until - now()))
+        while leave is not None and not connecting.done() and (until is None or now() + GREETING_SECONDS < until):
+            await asyncio.wait([connecting], timeout=GREETING_SECONDS)
+            if not connecting.done() and await leave():
+                raise dialing.not_connected(Broken(SILENT), until)
+        if not connecting.done():
+            await asyncio.wait([connecting], timeout=None if until is None else max(0.0, until - now()))
         if self.closed:
             raise ClosedError("the client was closed during the call")
         if not connecting.done():
@@ -140,7 +171,10 @@ class AsyncPool(PoolBase):
         while (places := self.address.look(box)) is None:
             await box.wait()
         until = dialing.connect_deadline(None, self.patient)
-        made = SharedConnection(self._loop, await _dial(places, dialing.connect_deadline(None)), exchange, self._open)
+        connected = await _dial(places, dialing.connect_deadline(None))
+        made = SharedConnection(
+            self._loop, connected, exchange, self._open, self.headers(dialing.HEALTH_CHECK, None, ())
+        )
         try:
             await asyncio.wait([made.established], timeout=until - now())
             if not made.is_open:
@@ -175,25 +209,34 @@ class SharedConnection:
     """An HTTP/2 connection shared by any number of tasks.
 
     Attributes:
+        loop: The event loop.
         exchange: The protocol state.
         established: Completes when the server has sent its settings or the connection has closed.
         failure: Why the connection was closed; None while it is open.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, connected: socket.socket, exchange: Exchange[Any], peers: set[Any]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        connected: socket.socket,
+        exchange: Exchange[Any],
+        peers: set[Any],
+        check_headers: bytes,
     ) -> None:
         """Send the preface on a connected socket. The connection stays in `peers` until it is closed."""
         self.exchange = exchange
         self.established: asyncio.Future[None] = loop.create_future()
         self.failure: Status | str | None = None
-        self._loop = loop
+        self.loop = loop
         self._socket = connected
         self._peers = peers
         self._closed_by_server = hangup_check(connected)
         self._readiness = event_loops.readiness(loop)
+        self._check_headers = check_headers
+        self._silence = dialing.SilenceCheck()
         self._retired = False
         self._heard = loop.time()  # on the loop's clock
+        self._heard_at = now()  # on the client's clock
         self._pinged = False  # whether a PING was sent since `_heard`
         self._keepalive: asyncio.TimerHandle | None = None
         self._outgoing: list[bytes] = []
@@ -209,27 +252,9 @@ class SharedConnection:
         if self.failure or self._retired or self.exchange.exhausted or self._closed_by_server():
             return False
         # A firewall may have silently dropped an idle connection.
-        return bool(self.exchange.calls) or self._loop.time() - self._heard < dialing.IDLE_SECONDS
+        return bool(self.exchange.calls) or self.loop.time() - self._heard < dialing.IDLE_SECONDS
 
-    async def call(self, headers: bytes, message: bytes, until: float | None) -> bytes | Status:
-        """Send a request and return the response message, or the status that the server sent instead.
-
-        Raises:
-            Broken: If no response arrived. A timeout does not affect other calls.
-        """
-        call = _TaskCall(self._loop)
-        self.start(call, headers, message)
-        if until is not None:
-            left = until - now()
-            call.timer = self._loop.call_later(left, self._expire, call, self._loop.time() + left)
-        try:
-            return await call.future
-        finally:
-            if call.timer is not None:
-                call.timer.cancel()
-            self.cancel(call)
-
-    def start(self, call: _TaskCall | AsyncRawStream, headers: bytes, message: bytes | None) -> None:
+    def start(self, call: AsyncOpenCall | AsyncRawStream, headers: bytes, message: bytes | None) -> None:
         """Start a call or stream.
 
         Raises:
@@ -239,14 +264,25 @@ class SharedConnection:
             raise Broken(status.unreached("the connection was closed"), sent=False)
         self.write(self.exchange.start(call, headers, message))
         if self._keepalive is None:
-            self._heard, self._pinged = self._loop.time(), False
-            self._keepalive = self._loop.call_later(dialing.KEEPALIVE_SECONDS, self._keep_alive)
+            self._heard, self._pinged = self.loop.time(), False
+            self._keepalive = self.loop.call_later(dialing.KEEPALIVE_SECONDS, self._keep_alive)
 
-    def cancel(self, call: _TaskCall | AsyncRawStream) -> None:
+    def cancel(self, call: AsyncOpenCall | AsyncRawStream) -> None:
         """Cancel a call or stream. Does nothing if it has already finished."""
         self.write(self.exchange.cancel(call))
         if self._retired:
             self.retire()
+
+    def silent_at(self, quiet: float, patience: float) -> float:
+        """See `coord._client.http2.dialing.SilenceCheck.silent_at`."""
+        if not self.failure and self.loop.time() - self._heard >= quiet:
+            self._read()  # if the loop was blocked, data may have arrived without being read
+        if self.failure:
+            return now() + patience
+        return self._silence.silent_at(self._heard_at, quiet, patience, self._send_check)
+
+    def _send_check(self) -> None:
+        self.write(self.exchange.start(AsyncOpenCall(self, None), self._check_headers, b""))
 
     def retire(self) -> None:
         """Stop accepting calls, and close when the last one finishes."""
@@ -260,7 +296,7 @@ class SharedConnection:
             return
         self.failure = why
         self._peers.discard(self)
-        if self._loop.is_closed():  # along with all buffered data
+        if self.loop.is_closed():  # along with all buffered data
             self._socket.close()
             return
         self._readiness.remove_reader(self._socket)
@@ -280,7 +316,7 @@ class SharedConnection:
             data = self._socket.recv(dialing.RECEIVE_BYTES)
             if not data:
                 raise Broken(self.exchange.closed)
-            self._heard, self._pinged = self._loop.time(), False
+            self._heard, self._heard_at, self._pinged = self.loop.time(), now(), False
             self.write(self.exchange.receive(data))
         except BlockingIOError:
             return
@@ -291,14 +327,6 @@ class SharedConnection:
         if self._retired:
             self.retire()
 
-    def _expire(self, call: _TaskCall, due: float) -> None:
-        """Handle a call timeout. If the loop was blocked, the response may have arrived but not been read yet."""
-        late = self._loop.time() - due
-        if late < _BLOCKED_SECONDS:
-            call.fail(TIMED_OUT)
-        else:
-            call.timer = self._loop.call_later(min(late, _GRACE_SECONDS), call.fail, TIMED_OUT)
-
     def _keep_alive(self) -> None:
         """Send a PING after a long idle period, and close if the previous one was not acknowledged."""
         self._keepalive = None
@@ -307,11 +335,11 @@ class SharedConnection:
         if self._pinged:
             self.close(DEAD_SERVER)
             return
-        wait = dialing.KEEPALIVE_SECONDS - (self._loop.time() - self._heard)
+        wait = dialing.KEEPALIVE_SECONDS - (self.loop.time() - self._heard)
         if wait <= 0:
             self.write(self.exchange.ping())
             self._pinged, wait = True, dialing.KEEPALIVE_TIMEOUT_SECONDS
-        self._keepalive = self._loop.call_later(wait, self._keep_alive)
+        self._keepalive = self.loop.call_later(wait, self._keep_alive)
 
     def write(self, data: bytes) -> None:
         """Send the first write of a loop iteration immediately, and batch the rest."""
@@ -320,7 +348,7 @@ class SharedConnection:
         self._outgoing.append(data)
         if not self._sent_this_turn:
             self._sent_this_turn = True
-            self._loop.call_soon(self._next_turn)
+            self.loop.call_soon(self._next_turn)
             self._send()
 
     def _next_turn(self) -> None:
@@ -374,6 +402,9 @@ class AsyncRawStream(StreamCall):
             raise Broken(self._failure)
         return self.answer
 
+    def silent_at(self, quiet: float, patience: float) -> float:
+        return self._connection.silent_at(quiet, patience)
+
     def cancel(self) -> None:
         self._connection.cancel(self)
 
@@ -393,25 +424,62 @@ class AsyncRawStream(StreamCall):
         self._waker.post()
 
 
-class _TaskCall(UnaryCall):
-    """A call awaited by a task."""
+class AsyncOpenCall(UnaryCall):
+    """A call awaited by one task. See `coord._client.http2.transport_threads.OpenCall`."""
 
-    __slots__ = ("future", "timer")
+    __slots__ = ("_connection", "_failure", "_timer", "_until", "_wakeup")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, connection: SharedConnection, until: float | None) -> None:
         super().__init__()
-        self.future: asyncio.Future[bytes | Status] = loop.create_future()
-        self.timer: asyncio.TimerHandle | None = None
+        self._connection = connection
+        self._until = math.inf if until is None else until
+        self._failure: Status | str | None = None
+        self._wakeup: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def wait(self, pause_at: float = math.inf) -> bytes | Status | None:
+        if self.answer is None and self._failure is None:
+            loop = self._connection.loop
+            self._wakeup = loop.create_future()
+            if pause_at < self._until:
+                self._timer = loop.call_later(pause_at - now(), self.answered)
+            elif (left := self._until - now()) < math.inf:
+                self._timer = loop.call_later(left, self._expire, loop.time() + left)
+            try:
+                await self._wakeup
+            finally:
+                if self._timer is not None:
+                    self._timer.cancel()
+        if self.answer is None and self._failure is not None:
+            raise Broken(self._failure, sent=self.sent)
+        return self.answer
+
+    def silent_at(self, quiet: float, patience: float) -> float:
+        return self._connection.silent_at(quiet, patience)
+
+    def close(self) -> None:
+        self._connection.cancel(self)
+
+    def _expire(self, due: float) -> None:
+        """Handle the timeout. If the loop was blocked, the response may have arrived but not been read yet."""
+        loop = self._connection.loop
+        late = loop.time() - due
+        if late < _BLOCKED_SECONDS:
+            self.fail(TIMED_OUT)
+        else:
+            self._timer = loop.call_later(min(late, _GRACE_SECONDS), self.fail, TIMED_OUT)
+
+    # --- called by the connection
 
     def answered(self) -> None:
         """Wake the task."""
-        if not self.future.done():
-            self.future.set_result(self.answer or b"")
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
     def fail(self, why: Status | str) -> None:
         """Fail the call without a response."""
-        if not self.future.done():
-            self.future.set_exception(Broken(why, sent=self.sent))
+        self._failure = self._failure or why
+        self.answered()
 
 
 def _close_all(connections: set[SharedConnection]) -> None:

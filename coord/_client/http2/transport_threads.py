@@ -12,11 +12,21 @@ import socket
 import threading
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
-from coord._client.http2.dialing import DEAD_SERVER, IDLE_SECONDS, TIMED_OUT, Metadata, PoolBase, status_of
+from coord._client.http2.dialing import (
+    DEAD_SERVER,
+    GREETING_SECONDS,
+    IDLE_SECONDS,
+    SILENT,
+    TIMED_OUT,
+    Metadata,
+    PoolBase,
+    status_of,
+)
 from coord._client.http2.exchange import Broken, Exchange, StreamCall, UnaryCall
 from coord._client.http2.waker import Waker as Waker  # generated code imports it from here
 from coord._client.http2.waker import check_poll
@@ -34,6 +44,9 @@ _SHORTEST_TIMEOUT: Final = 0.001  # for sockets; 0 would mean non-blocking
 
 _READS_OF_IDLE: Final = 100
 """Maximum reads on an idle connection. If the server keeps sending beyond that, the connection is closed."""
+
+Leave = Callable[[], bool]
+"""Called repeatedly while a new connection is silent. Returns whether to give it up."""
 
 
 class Pool(PoolBase):
@@ -62,11 +75,20 @@ class Pool(PoolBase):
         """
         connection = self._take() or self._connect(until)
         try:
-            return connection.call(self.headers(path, until, metadata), message, until)
+            connection.start(self.headers(path, until, metadata), message)
+            answer = connection.wait(until)
         finally:
             self._give_back(connection)
+        assert answer is not None
+        return answer
 
-    def connect(self, until: float | None) -> bool:
+    def begin(self, path: str, message: bytes, until: float | None, metadata: Metadata, leave: Leave) -> OpenCall:
+        """Like `call`, but return without waiting for the response. The caller must close the result."""
+        connection = self._take() or self._connect(until, leave)
+        connection.start(self.headers(path, until, metadata), message)
+        return OpenCall(self, connection, until)
+
+    def connect(self, until: float | None, leave: Leave | None = None) -> bool:
         """Open a connection unless there is an idle one. Return whether it is new.
 
         Raises:
@@ -74,7 +96,7 @@ class Pool(PoolBase):
             ClosedError: If the pool was closed.
         """
         idle = self._take()
-        self._give_back(idle or self._connect(until))
+        self._give_back(idle or self._connect(until, leave))
         return idle is None
 
     def call_on_stream(self, path: str, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
@@ -120,7 +142,13 @@ class Pool(PoolBase):
         return answer
 
     def stream(
-        self, path: str, message: bytes | None, until: float | None, metadata: Metadata, waker: Waker | None = None
+        self,
+        path: str,
+        message: bytes | None,
+        until: float | None,
+        metadata: Metadata,
+        waker: Waker | None = None,
+        leave: Leave | None = None,
     ) -> RawStream:
         """Open a stream.
 
@@ -130,12 +158,14 @@ class Pool(PoolBase):
             until: The deadline for connecting. The stream itself has none.
             metadata: Additional request headers.
             waker: Posting to it interrupts `RawStream.receive`.
+            leave: See `Leave`.
 
         Raises:
             Broken: If connecting fails.
             ClosedError: If the pool was closed.
         """
-        return RawStream(self._take() or self._connect(until), self.headers(path, None, metadata), message, waker)
+        connection = self._take() or self._connect(until, leave)
+        return RawStream(connection, self.headers(path, None, metadata), message, waker)
 
     def drop_idle(self) -> None:
         """Close idle connections after a failure, since they may be broken too."""
@@ -169,13 +199,13 @@ class Pool(PoolBase):
             connection.close()
         return None
 
-    def _connect(self, until: float | None) -> PooledConnection:
-        connection = PooledConnection(self.new_exchange())
+    def _connect(self, until: float | None, leave: Leave | None = None) -> PooledConnection:
+        connection = PooledConnection(self.new_exchange(), self.headers(dialing.HEALTH_CHECK, None, ()))
         self._connections.add(weakref.ref(connection, self._connections.discard))
         if self.closed:  # checked once close() can see the connection
             raise ClosedError("the client was closed during the call")
         try:
-            connection.open(self.address, until, self.patient)
+            connection.open(self.address, until, self.patient, leave)
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError | Broken):
@@ -184,7 +214,7 @@ class Pool(PoolBase):
         return connection
 
     def _give_back(self, connection: PooledConnection) -> None:
-        if connection.exhausted:
+        if connection.exhausted or connection.opened < self._retired_at:
             connection.close()
             return
         self._idle.append(connection)
@@ -203,6 +233,7 @@ class PooledConnection:
     Attributes:
         exchange: The protocol state.
         readable: Polls the socket for input.
+        opened: When it was created.
         used: When the last call finished.
         heard: Start of the current idle period, for keepalive.
         exhausted: Whether the connection can no longer be used for calls.
@@ -210,12 +241,17 @@ class PooledConnection:
     """
 
     _socket: socket.socket
+    _call: UnaryCall
 
-    def __init__(self, exchange: Exchange[UnaryCall]) -> None:
+    def __init__(self, exchange: Exchange[UnaryCall], check_headers: bytes = b"") -> None:
         check_poll()
         self.exchange = exchange
+        self._check_headers = check_headers
         self.readable = new_poll()
-        self.used = self.heard = now()
+        self.opened = self.used = self.heard = now()
+        self._silence = dialing.SilenceCheck()
+        self._request = b""  # not yet sent
+        self._sent = False
         self._pinged = float("-inf")
         self._mailbox = Mailbox()
         # Descriptor numbers are reused after close, and abort() must not hit an unrelated file.
@@ -227,7 +263,9 @@ class PooledConnection:
         if not getattr(self, "closed", True):  # interrupted before anything else referenced it
             self.close()
 
-    def open(self, address: dialing.Address, until: float | None, patient: bool = False) -> None:
+    def open(
+        self, address: dialing.Address, until: float | None, patient: bool = False, leave: Leave | None = None
+    ) -> None:
         """Connect, and wait for the server's settings.
 
         Raises:
@@ -239,14 +277,34 @@ class PooledConnection:
                 raise Broken(TIMED_OUT)
             self._check_aborted()
         limit = dialing.connect_deadline(until, patient)
-        self._dial(places, dialing.connect_deadline(until))
+        dial_limit = dialing.connect_deadline(until)
+        if leave is None or not self._dial_promptly(places, dial_limit, leave):
+            self._dial(places, dial_limit)
         self.readable.register(self._socket, READABLE)
         self.send(self.exchange.preface(), limit)
         while not self.exchange.established:
+            while leave is not None and now() + GREETING_SECONDS < limit:
+                if self.readable.poll(1000 * GREETING_SECONDS):
+                    break
+                if leave():
+                    raise Broken(SILENT)
             self.send(self.exchange.receive(self.receive(limit)), limit)
         if self.exchange.exhausted:
             raise Broken("the server accepts no more requests")
         self.used = now()
+
+    def _dial_promptly(self, places: list[dialing.SocketAddress], until: float, leave: Leave) -> bool:
+        """Like `_dial`, in two short tries, because a machine that has disappeared does not refuse connections."""
+        for _ in range(2):
+            if now() + GREETING_SECONDS >= until:
+                break
+            try:
+                self._dial(places, now() + GREETING_SECONDS)
+                return True
+            except TimeoutError as error:
+                if error.errno is None or leave():  # without an errno, it is from a signal handler
+                    raise
+        return False
 
     def _dial(self, places: list[dialing.SocketAddress], until: float) -> None:
         """Connect to the first address that accepts. The remaining time is split among the addresses."""
@@ -267,23 +325,29 @@ class PooledConnection:
                 if left == 1:
                     raise dialing.not_made(error) from None
 
-    def call(self, headers: bytes, message: bytes, until: float | None) -> bytes | Status:
-        """Send a request and return the response message, or the status that the server sent instead.
+    def start(self, headers: bytes, message: bytes) -> None:
+        """Begin a call. The connection is exhausted until `wait` has returned its result."""
+        self.exhausted, self._sent = True, False
+        self.heard = now()
+        self._call = UnaryCall()
+        self._request = self.exchange.start(self._call, headers, message)
+
+    def wait(self, until: float | None, pause_at: float | None = None) -> bytes | Status | None:
+        """Return the response message, the status that the server sent instead, or None if `pause_at` passes first.
 
         Raises:
-            Broken: If no response arrived. Like any other exception, this leaves the connection exhausted.
+            Broken: If no response arrived by `until`.
         """
-        self.exhausted = True
-        self.heard = now()
-        exchange = self.exchange
-        call = UnaryCall()
-        sent = False
+        exchange, call = self.exchange, self._call
+        pauses = pause_at is not None and (until is None or pause_at < until)
         try:
-            self.send(exchange.start(call, headers, message), until)
-            sent = call.sent
+            if request := self._request:
+                self._request = b""
+                self.send(request, until)
+                self._sent = call.sent
             while call.answer is None:
-                outgoing = exchange.receive(self.receive(until))
-                sent = call.sent  # read here, because the next line may fail to send something else
+                outgoing = exchange.receive(self.receive(pause_at if pauses else until))
+                self._sent = call.sent  # read here, because the next line may fail to send something else
                 if outgoing:
                     self.send(outgoing, until)
                 if until is not None and call.answer is None and now() >= until:
@@ -291,11 +355,24 @@ class PooledConnection:
         except (OSError, Broken) as error:
             why = status_of(error)
             if call.answer is None:
-                raise Broken(why, sent=sent) from error
+                if pauses and why is TIMED_OUT and (until is None or now() < until):
+                    return None
+                raise Broken(why, sent=self._sent) from error
         else:
             self.exhausted = exchange.exhausted
         self.used = now()
         return call.answer
+
+    def silent_at(self, quiet: float, patience: float, until: float | None) -> float:
+        """See `coord._client.http2.dialing.SilenceCheck.silent_at`. Call it when there is nothing to read."""
+
+        def send() -> None:
+            try:
+                self.send(self.exchange.start(UnaryCall(), self._check_headers, b""), until)
+            except (OSError, Broken) as error:
+                status_of(error)  # raises a signal handler's exception; the next read reports any other
+
+        return self._silence.silent_at(self.heard, quiet, patience, send)
 
     def is_open(self) -> bool:
         """Process data that arrived while idle, and return whether the connection is still open."""
@@ -397,6 +474,31 @@ class PooledConnection:
             raise Broken("the client was closed")
 
 
+class OpenCall:
+    """A call whose caller can do other things while it waits."""
+
+    __slots__ = ("_connection", "_pool", "_until")
+
+    def __init__(self, pool: Pool, connection: PooledConnection, until: float | None) -> None:
+        self._pool, self._connection, self._until = pool, connection, until
+
+    def wait(self, pause_at: float) -> bytes | Status | None:
+        """Return the result, or None if `pause_at` passes first.
+
+        Raises:
+            Broken: If no response arrived by the call's deadline.
+        """
+        return self._connection.wait(self._until, pause_at)
+
+    def silent_at(self, quiet: float, patience: float) -> float:
+        """See `coord._client.http2.dialing.SilenceCheck.silent_at`."""
+        return self._connection.silent_at(quiet, patience, self._until)
+
+    def close(self) -> None:
+        """Cancel the call unless it has finished. Must be called only once."""
+        self._pool._give_back(self._connection)
+
+
 class RawStream:
     """A stream on a dedicated connection, used by one thread. `Pool.close` can abort it from any thread."""
 
@@ -445,6 +547,10 @@ class RawStream:
         message = stream.messages.popleft()
         self._send(connection.exchange.consumed(stream))
         return message
+
+    def silent_at(self, quiet: float, patience: float) -> float:
+        """See `coord._client.http2.dialing.SilenceCheck.silent_at`."""
+        return self.connection.silent_at(quiet, patience, None)
 
     def cancel(self) -> None:
         """Close the stream. Idempotent."""

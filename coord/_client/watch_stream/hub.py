@@ -221,20 +221,25 @@ class _Hub(ABC):
             CoordError: If the stream ended for another reason.
         """
         machine, core = self._machine, self._connection.core
+        check_at: float | None = 0.0
         try:
             self._run_steps()
             while (due := machine.poll(clock.now())) is not None:
                 while machine.outgoing:
                     stream.send(machine.outgoing.popleft())
-                reply = await _awaited(stream.receive(due))
+                if check_at is None:
+                    raise SilentStream(f"{stream.attempts.endpoint.address} is silent, and another member responds")
+                reply = await _awaited(stream.receive(min(due, check_at) if machine.watchers else due))
                 self._run_steps()
+                if reply is None and machine.watchers and clock.now() >= check_at:
+                    check_at = await _awaited(stream.check())
                 if reply is not None and (read := machine.on_reply(reply, clock.now())):
                     await self._verify_history(read)
             machine.on_stream_closed()
         except StreamEnded:
             raise Unavailable("the server ended the watch stream") from None
         except SilentStream as error:
-            core.endpoints.failed(stream.attempts.endpoint, clock.now())
+            stream.timed_out()
             core.silent(error)
             raise
         except AuthenticationFailed:

@@ -13,7 +13,7 @@ import pytest
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
 from coord._client.http2.exchange import Broken
-from coord._client.http2.transport_asyncio import AsyncPool
+from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool
 from coord._core.clock import now
 from coord._wire import status, statuses
 from coord.errors import ClosedError
@@ -162,7 +162,7 @@ def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answe
         assert calls._connection is not None
         calls._connection.close("gone")
         with pytest.raises(Broken) as caught:
-            await calls._connection.call(b"", b"", None)
+            calls._connection.start(AsyncOpenCall(calls._connection, None), b"", b"")
         assert not caught.value.sent
 
     run(server, main)

@@ -357,8 +357,9 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     parents = calls._connect(None)
     copy = os.dup(parents._socket.fileno())  # stands in for the parent's descriptor
     monkeypatch.setattr(fork, "generation", fork.generation + 1)
+    parents.start(calls.headers(PATH, None, ()), b"")
     with pytest.raises(Broken, match="forked"):
-        parents.call(calls.headers(PATH, None, ()), b"", now() + 20)
+        parents.wait(now() + 20)
     parents.close()
     parents._socket.close()  # as the fork hook does
     os.write(copy, parents.exchange.ping())
@@ -371,8 +372,9 @@ def test_a_broken_connection_sends_no_signal(server: Answering, calls: Pool) -> 
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored
     try:
         used.abort()
+        used.start(calls.headers(PATH, None, ()), b"")
         with pytest.raises(Broken, match=r"Broken pipe|reset by peer"):
-            used.call(calls.headers(PATH, None, ()), b"", now() + 20)
+            used.wait(now() + 20)
         assert signal.SIGPIPE not in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPIPE})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import threading
 from collections import deque
 from typing import Any
@@ -99,6 +100,9 @@ class Replies:
             return self._replies.popleft()
         self._waker.wait(None if until is None else until - clock.now())
         return None
+
+    def check(self) -> float:
+        return math.inf
 
     def cancel(self) -> None:
         """There is nothing to close."""

@@ -1,0 +1,136 @@
+"""Leaves a member that has gone silent, without waiting for a timeout.
+
+A member is silent if its connection has delivered nothing for a while, not even the response to a health check. That
+alone does not show that it is dead: the whole cluster may be slow or far away. The client therefore moves only when
+another member does respond promptly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from typing import Final
+
+from coord._client.address import Endpoint
+from coord._client.connection.retry import Attempts
+from coord._client.connection.state import Core
+from coord._client.http2.dialing import CHECK_SECONDS, HEALTH_CHECK, SILENT, TIMED_OUT, Metadata
+from coord._client.http2.exchange import Broken
+from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool, AsyncRawStream
+from coord._core.clock import now
+from coord._wire import statuses
+from coord._wire.statuses import Status
+from coord.errors import CoordError
+
+POLL_SECONDS: Final = 0.1
+"""How often a silent stream looks for another member, and a repeated read for a response to the original."""
+
+STREAM_QUIET_SECONDS: Final = 1.0
+"""A member that serves an idle stream is checked this often."""
+
+STREAM_CHECK_SECONDS: Final = 0.5
+"""The timeout of that check. It is longer than for calls, because moving a stream recreates all of its watchers."""
+
+
+class AsyncFailover:
+    """Watches one attempt for silence.
+
+    Args:
+        core: The state of the connection.
+        attempts: The call or stream.
+        pool_of: Returns the pool of an endpoint.
+    """
+
+    __slots__ = ("_attempts", "_core", "_pool", "_pool_of")
+
+    def __init__(self, core: Core, attempts: Attempts, pool_of: Callable[[Endpoint], AsyncPool]) -> None:
+        self._core = core
+        self._attempts = attempts
+        self._pool_of = pool_of
+        self._pool = pool_of(attempts.endpoint)
+
+    async def send(self, path: str, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
+        """Send the call's request, like `AsyncPool.call`.
+
+        On a silent member, a write keeps waiting unless its caller repeats it. A read fails so that it is repeated, as
+        it does at `until`. It stays open until the call's deadline, and its response counts for the later attempts.
+
+        Raises:
+            Broken: If no response arrived.
+        """
+        attempts = self._attempts
+        if attempts.earlier and (answer := await self.earlier_answer()) is not None:
+            return answer
+        leaves = not attempts.once and (attempts.call.repeatable or not attempts.call.write)
+        call = await self._pool.begin(path, message, attempts.deadline, metadata, self.stop_connecting)
+        try:
+            return await self._wait(call, math.inf if until is None or until == attempts.deadline else until, leaves)
+        except Broken as failure:
+            if failure.status in (SILENT, TIMED_OUT) and not attempts.call.write:
+                attempts.earlier += (call,)
+            raise
+        finally:
+            if call not in attempts.earlier:
+                call.close()
+
+    async def check(self, path: str, message: bytes, until: float | None, metadata: Metadata) -> bytes | Status:
+        """Like `send`, for the health check that precedes the request."""
+        with contextlib.closing(await self._pool.begin(path, message, until, metadata, self.stop_connecting)) as call:
+            return await self._wait(call, math.inf, leaves=True)
+
+    async def stop_connecting(self) -> bool:
+        """Return whether a new connection that is still silent is no longer needed."""
+        return await self.earlier_answer() is not None or await self._leave()
+
+    async def earlier_answer(self) -> bytes | None:
+        """Return the response to an earlier attempt, if one has arrived."""
+        for call in self._attempts.earlier:
+            with contextlib.suppress(Broken):  # its failure was reported when it was repeated
+                if isinstance(answer := await call.wait(now()), bytes):
+                    return answer
+        return None
+
+    async def check_stream(self, stream: AsyncRawStream) -> float | None:
+        """Check a stream that has nothing to read. Return when to check again, or None if it should be moved."""
+        due = stream.silent_at(STREAM_QUIET_SECONDS, STREAM_CHECK_SECONDS)
+        if due > now():
+            return due
+        return None if await self._leave() else now() + POLL_SECONDS
+
+    async def _leave(self) -> bool:
+        """Send new calls elsewhere, unless no other member responds. Return whether they go elsewhere."""
+        endpoints, silent = self._core.endpoints, self._pool.endpoint
+        avoid = self._attempts.avoid | {silent}
+        if endpoints.current in avoid or not endpoints.confirmed(now()):
+            other = endpoints.candidate(now(), avoid)
+            if other is None or not await self._responds(other):
+                return False
+            self._core.worked(self._pool_of(other))
+            endpoints.switch(other, now())
+        endpoints.silent(silent, now())
+        self._pool.ready = False
+        return True
+
+    async def _wait(self, call: AsyncOpenCall, until: float, leaves: bool) -> bytes | Status:
+        began = now()
+        longest = POLL_SECONDS if self._attempts.earlier else math.inf
+        due = began + CHECK_SECONDS
+        while (answer := await call.wait(min(due, until, now() + longest))) is None:
+            if (answer := await self.earlier_answer()) is not None:
+                break
+            if now() >= until:
+                raise Broken(TIMED_OUT)
+            due = call.silent_at(CHECK_SECONDS, CHECK_SECONDS)
+            if due <= now() and await self._leave() and leaves:
+                raise Broken(SILENT)
+            # Thousands of calls may wait for an overloaded member, so each wakes up less often as it gets older.
+            due = max(due, now() + (now() - began) / 8)
+        return answer
+
+    async def _responds(self, endpoint: Endpoint) -> bool:
+        try:
+            answer = await self._pool_of(endpoint).call(HEALTH_CHECK, b"", now() + CHECK_SECONDS, ())
+        except (Broken, CoordError):
+            return False
+        return isinstance(answer, bytes) or answer.code != statuses.UNAVAILABLE  # as from a proxy without a server

@@ -1,0 +1,233 @@
+"""Clients leave a silent member, wait for a slow cluster, and replace connections that lead nowhere."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord
+from coord import events
+from coord._client.connection import failover
+from coord._client.connection.endpoints import Endpoints
+from coord._client.http2 import dialing
+from coord._client.http2.transport_asyncio import AsyncPool
+from coord._client.http2.transport_threads import Pool
+from coord._core.clock import now
+from coord._core.model import EventKind
+from coord._wire import statuses
+from coord.testing.proxy import Link, Proxy
+from coord.testing.server import FaultyServer
+from tests.client.answering import Answering
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.waiting import until
+
+SECONDS = 20.0
+
+
+class Members:
+    """Two addresses of one store. Like a paused process, a silent one executes its backlog when it resumes.
+
+    Attributes:
+        first: The member that clients choose.
+        repeated: The reason for each repeated attempt.
+    """
+
+    def __init__(self, stack: ExitStack) -> None:
+        server = stack.enter_context(FaultyServer())
+        self.direct = server.direct
+        store = self._store = server.url.removeprefix("unix://")
+        self.urls = [f"{server.url}1", f"{server.url}2"]
+        self.first, self.second = Proxy(f"{store}1", store), Proxy(f"{store}2", store)
+        for proxy in (self.first, self.second):
+            proxy.start()
+            stack.callback(proxy.stop)
+        self.repeated: list[str] = []
+        stack.callback(events.add_listener(self._record))
+
+    def _record(self, event: object) -> None:
+        if isinstance(event, events.CallRetried) and self._store in event.endpoint:
+            self.repeated.append(event.reason)
+
+
+@pytest.fixture
+def members(monkeypatch: pytest.MonkeyPatch) -> Iterator[Members]:
+    create = Endpoints.__init__
+
+    def prefer_first(self: Endpoints, *arguments: Any) -> None:
+        create(self, *arguments)
+        self.current = self.all[0]
+
+    monkeypatch.setattr(Endpoints, "__init__", prefer_first)
+    monkeypatch.setattr(failover, "STREAM_QUIET_SECONDS", 0.1)
+    with ExitStack() as stack:
+        yield Members(stack)
+
+
+@pytest.fixture(params=KINDS)
+def f(request: pytest.FixtureRequest, members: Members) -> Iterator[AnyClient]:
+    with any_client(request.param, members.urls, timeout=SECONDS) as made:
+        made.do(made.client.put("k", "v"))
+        yield made
+        for proxy in (members.first, members.second):
+            proxy.set_link(Link.UP)
+
+
+def on_switch(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Call `action` when a client has found a member that responds."""
+    switch = Endpoints.switch
+    monkeypatch.setattr(Endpoints, "switch", lambda *arguments: (switch(*arguments), action()))
+
+
+def test_a_read_is_repeated_on_another_member(f: AnyClient, members: Members) -> None:
+    members.first.set_link(Link.DOWN)
+    assert f.do(f.client.get("k")).text == "v"
+    assert members.repeated == [dialing.SILENT.text]
+
+
+def test_a_new_client_does_not_wait_for_a_silent_member(f: AnyClient, members: Members) -> None:
+    members.first.set_link(Link.DOWN)
+    f.do(f.make(members.urls, timeout=SECONDS).put("k", "w"))
+    assert members.repeated == [f"no connection: {dialing.SILENT.text}"]
+
+
+def test_the_response_to_the_original_read_still_counts(f: AnyClient, members: Members) -> None:
+    def swap_roles(_event: object) -> None:
+        if members.repeated and resume.ident is None:
+            members.second.set_link(Link.DOWN)
+            resume.start()
+
+    resume = threading.Timer(0.2, members.first.set_link, [Link.UP])
+    members.first.set_link(Link.DOWN)
+    remove = events.add_listener(swap_roles)
+    try:
+        assert f.do(f.client.get("k")).text == "v"
+    finally:
+        remove()
+    assert members.repeated == [dialing.SILENT.text]
+
+
+def test_a_write_is_not_repeated_but_later_calls_move(
+    f: AnyClient, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_switch(monkeypatch, lambda: members.first.set_link(Link.UP))
+    members.first.set_link(Link.DOWN)
+    f.do(f.client.put("k", "w"))
+    members.first.set_link(Link.DOWN)
+    assert f.do(f.client.get("k")).version == 2
+    assert not members.repeated
+
+
+def test_a_slow_cluster_gets_each_request_once(f: AnyClient, members: Members) -> None:
+    for proxy in (members.first, members.second):
+        proxy.set_link(Link.DOWN)
+    threading.Timer(1.0, members.first.set_link, [Link.UP]).start()
+    assert f.do(f.client.get("k")).text == "v"
+    assert not members.repeated
+
+
+def test_a_watch_moves(f: AnyClient, members: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 1000)
+    watch = f.client.watch("k")
+    f.do(watch.__aenter__() if f.kind == "asyncio" else watch.__enter__())
+    members.first.set_link(Link.DOWN)
+    revision = members.direct.put("k", "w").revision
+    assert f.do(watch.next(timeout=SECONDS)).revision == revision
+
+
+@pytest.fixture
+def client(members: Members) -> Iterator[coord.Client]:
+    """A client that already has a lease."""
+    with coord.connect(members.urls, timeout=SECONDS) as made:
+        with made.lock("stock"):
+            pass
+        yield made
+        members.first.set_link(Link.UP)
+
+
+def test_a_lock_becomes_free_after_its_late_claim(
+    client: coord.Client, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)
+    members.first.set_link(Link.DOWN)
+    with client.lock("stock"):
+        pass
+    with members.direct.watch("stock/", prefix=True) as watch:
+        members.first.set_link(Link.UP)
+        changes = [watch.next(timeout=SECONDS) for _ in range(2)]
+    assert [each.events[0].kind for each in changes] == [EventKind.PUT, EventKind.DELETE]
+
+
+def test_a_late_release_does_not_end_the_next_hold(
+    client: coord.Client, members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coord._client.backend.CLEANUP_SECONDS", SECONDS)
+    with client.lock("stock"):
+        [released] = members.direct.range("stock/", prefix=True).items
+        members.first.set_link(Link.DOWN)
+    assert not members.direct.range("stock/", prefix=True).items
+    with client.lock("stock"):
+        [held] = members.direct.range("stock/", prefix=True).items
+    assert held.key != released.key
+
+
+# --- one address in front of several members
+
+
+@pytest.fixture
+def balancer() -> Iterator[Answering]:
+    made = Answering()
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_which_failures_retire_a_connection(kind: str, balancer: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = [now() - 100]  # every connection is younger than the last retirement
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", 1000)
+    monkeypatch.setattr(dialing, "now", lambda: clock[0])
+    pool = AsyncPool(balancer.endpoint) if kind == "asyncio" else Pool(balancer.endpoint)
+
+    def retires(why: statuses.Status, *, after: float, waited: float) -> bool:
+        runner.do(pool.call("/a/b", b"", None, ()))
+        before = len(balancer.connections)
+        clock[0] += after
+        pool.failed(why, clock[0] - waited)
+        runner.do(pool.call("/a/b", b"", None, ()))
+        return len(balancer.connections) > before
+
+    with any_client(kind, balancer.address) as runner:
+        assert not retires(dialing.TIMED_OUT, after=3, waited=0.9)
+        assert not retires(statuses.LEASE_NOT_FOUND, after=3, waited=1)
+        assert retires(dialing.TIMED_OUT, after=3, waited=1)
+        assert not retires(statuses.NO_LEADER, after=1.9, waited=0)
+        assert not retires(statuses.TIMED_OUT, after=3, waited=7)  # sent before the last retirement
+        assert retires(statuses.TIMED_OUT, after=7, waited=7)
+        assert retires(statuses.NO_LEADER, after=2.1, waited=0)
+        pool.close()
+
+
+def test_a_timeout_moves_new_calls_but_not_those_in_progress(balancer: Answering) -> None:
+    held: list[tuple[Any, int]] = []
+
+    async def main() -> None:
+        async with coord.aio.connect(balancer.address, timeout=SECONDS) as client:
+            await client.put("k", "v")
+            balancer.answer = lambda connection, stream_id: held.append((connection, stream_id))
+            patient = asyncio.create_task(client.put("k", "v"))
+            await asyncio.to_thread(until, lambda: held, "the request arrives")
+            with pytest.raises(coord.OutcomeUnknown):
+                await client.put("k", "v", timeout=1.2)
+            balancer.answer = lambda connection, stream_id: connection.say(stream_id)
+            await client.put("k", "v")
+            old, new = balancer.connections
+            old.say(held[0][1])
+            old.send()
+            await patient
+            assert new.requests == 1
+
+    asyncio.run(main())
