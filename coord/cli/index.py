@@ -48,6 +48,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "cluster": ("cluster:app", "Run a test cluster on this machine."),
         "member": ("members:app", "List, add, change and remove members."),
         "snapshot": ("snapshot:app", "Save and restore backups."),
+        "recover": ("recover:recover", "Continue from a stopped member after losing the quorum."),
         "auth": ("auth:auth", "Enable or disable authentication."),
         "user": ("auth:user", "Manage users and their roles."),
         "role": ("auth:role", "Manage roles and their permissions."),

@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 
 NO_LEADER: Final = (
     "The cluster has no leader: no majority of its voting members is running. Start the missing members.\n"
-    "If they are permanently lost, restart a remaining one with --force-new-cluster. It keeps its data and forms a\n"
-    "new cluster with a single member."
+    "If they are permanently lost, stop a remaining one and run `coord recover --data-dir DIR` on its machine."
 )
 _RETRY_SECONDS = 1.0
 

@@ -136,6 +136,9 @@ class Mirror:
         if newest < self._revision:  # mirroring an empty cluster would delete what may be the last copy
             raise HistoryLost(f"the source has lost data: it is at revision {newest}, and {self._revision} was copied")
         if not (state or self._revision) and self._copy.range(self._target, prefix=True, count_only=True).count:
+            checkpoints = self._copy.range(b"coord/mirrors/", prefix=True).items
+            if any(each.key.split(b"/", 3)[-1] == b"%s:%s" % (self._prefix, self._target) for each in checkpoints):
+                raise HistoryLost("the source has lost data or was restored: the copy is from another cluster ID")
             where = f"keys below {as_text(self._target)!r}" if self._target else "keys"
             raise UsageError(f"the destination already has {where}; delete them or use another --dest-prefix")
 

@@ -10,7 +10,7 @@ from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Group
 from coord.errors import CallTimeout, Unavailable
-from coord.server.config.server_config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
+from coord.server.config.server_config import ServerConfig
 
 app = Group(help="Save and restore the data of a cluster.")
 
@@ -58,46 +58,34 @@ def status(options: Options, file: Path, skip_hash_check: bool) -> None:
 
 @app.command(example="coord snapshot restore backup.db --data-dir restored")
 @_file_argument
-@click.option("--data-dir", default="", help="New data directory; by default NAME.etcd.")
-@click.option("--wal-dir", default="", help="New directory of the log; by default in the data directory.")
-@click.option("--name", default=DEFAULT_NAME, help="Name of this member.")
-@click.option(
-    "--initial-cluster", default="", help="Members of the new cluster as NAME=URL,…; by default only this one."
-)
-@click.option("--initial-cluster-token", default="etcd-cluster", help="Distinguishes clusters with the same URLs.")
-@click.option("--initial-advertise-peer-urls", default=DEFAULT_PEER_URL, help="Peer URLs of this member.")
+@click.option("--data-dir", required=True, help="Data directory of the member; it must be empty or missing.")
+@click.option("--wal-dir", default="", help="Directory of the member's log, if it has a separate one.")
 @_skip_hash_check_option
 @click.option(
-    "--bump-revision", type=click.IntRange(min=0, max=_BUMP_MAX), default=0, help="Number to add to the revision."
+    "--bump-revision",
+    type=click.IntRange(min=0, max=_BUMP_MAX),
+    default=0,
+    help="Add at least this much to the revision. It always moves forward by 1000000000 or more.",
 )
-@click.option("--mark-compacted", is_flag=True, help="Compact all revisions; use with --bump-revision.")
+@click.option("--mark-compacted", is_flag=True, hidden=True)
+@click.option("--name", hidden=True)
+@click.option("--initial-cluster", hidden=True)
+@click.option("--initial-cluster-token", hidden=True)
+@click.option("--initial-advertise-peer-urls", hidden=True)
 def restore(
-    file: Path,
-    data_dir: str,
-    wal_dir: str,
-    name: str,
-    initial_cluster: str,
-    initial_cluster_token: str,
-    initial_advertise_peer_urls: str,
-    skip_hash_check: bool,
-    bump_revision: int,
-    mark_compacted: bool,
+    file: Path, data_dir: str, wal_dir: str, skip_hash_check: bool, bump_revision: int, **ignored: object
 ) -> None:
-    """Create the data directory for a member of a new cluster from a snapshot.
+    """Restore a snapshot into the data directory of one member.
 
-    For a cluster of several members, run it once for each of them with the same file.
+    First stop all members and move their data directories aside. Then run this on one machine, and start all members as
+    usual. They found a new cluster, and the others receive the data. The other options of etcdutl are ignored.
     """
     from coord.server.snapshot.restore import restore
 
-    if bool(bump_revision) != mark_compacted:
-        raise click.UsageError("--mark-compacted required if --bump-revision > 0")
-    config = ServerConfig(
-        name=name,
-        data_dir=data_dir,
-        wal_dir=wal_dir,
-        initial_cluster=initial_cluster,
-        initial_cluster_token=initial_cluster_token,
-        initial_advertise_peer_urls=initial_advertise_peer_urls.split(","),
-    )
+    if not data_dir:
+        raise click.UsageError("--data-dir must not be empty")
+    config = ServerConfig(data_dir=data_dir, wal_dir=wal_dir)
     restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
-    output.line(f"Restored {file}. Start the member with: coord server --name={name} --data-dir={config.directory}")
+    if ignored["initial_cluster"]:
+        output.problem("--initial-cluster has no effect here. Pass it to `coord server` on every member.")
+    output.line(f"Restored {file} into {data_dir}. Start all members as usual, the others with empty data directories.")

@@ -24,7 +24,11 @@ def status(options: Options, cluster: bool) -> None:
     """Show the status of each endpoint. Exit status 1 if one is unreachable or has an alarm."""
     answers: list[tuple[str, ServerStatus | CoordError]] = []
     with options.connect() as client:
-        asked = [url for member in client.members() for url in member.client_urls] if cluster else client.endpoints
+        asked = (
+            [url for member in client.members(linearizable=False) for url in member.client_urls]
+            if cluster
+            else client.endpoints
+        )
         for endpoint in asked:
             try:
                 answers.append((endpoint, client.status(endpoint)))

@@ -19,18 +19,20 @@ from coord.server.local_member import Disk, Member
 from coord.server.member.admission import Admission, Quota, max_cost
 from coord.server.member.bootstrap import (
     FIRST_TERM,
+    NEWCOMER,
     BootRefused,
     LogSizes,
-    RunningCluster,
     create_log,
-    initial_identity,
+    load_newcomer,
     prepare_wal_path,
     recover_log,
+    refuse_etcd_directory,
+    store_newcomer,
     warn_if_accessible,
 )
 from coord.server.member.environment import Environment
 from coord.server.member.flusher import Flusher
-from coord.server.member.force_new_cluster import discard_membership_changes, remove_other_members
+from coord.server.member.founding import Membership, found_alone
 from coord.server.member.log_writer import LogWriter, MemoryLogWriter, WalWriter
 from coord.server.member.network import Network
 from coord.server.member.pause_detector import PauseDetector
@@ -39,12 +41,13 @@ from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.identity import MemberIdentity, encode_identity
-from coord.server.raft.consensus import total_size
+from coord.server.raft.consensus import ConfState, total_size
 from coord.server.runtime.metrics import Metrics
 from coord.server.snapshot.receive import IncomingSnapshot
+from coord.server.snapshot.recover import forcing_new_cluster
 from coord.server.state.machine import StateMachine
 from coord.server.state.members import conf_state_of
-from coord.server.storage.backend import Backend
+from coord.server.storage.backend import Backend, Bucket
 from coord.server.storage.data_dir import DataDir
 from coord.server.storage.errors import StorageError
 from coord.server.storage.lmdb_backend import LmdbBackend, default_map_size
@@ -73,7 +76,7 @@ def open_member(
     environment: Environment | None = None,
     memory: bool = False,
     log: LogSizes | None = None,
-    joining: RunningCluster | None = None,
+    membership: Membership | None = None,
     on_fatal: Callable[[BaseException], None] | None = None,
 ) -> Member:
     """Open the member described by `config`, ready to be started on `loop`.
@@ -84,7 +87,7 @@ def open_member(
         environment: Replaces the real clocks, disk and connections.
         memory: Store nothing on disk.
         log: Log size settings.
-        joining: The running cluster to join. Only used to create the data directory.
+        membership: The cluster of a directory without a log. By default, the member founds one alone.
         on_fatal: Called on the loop when the server cannot continue. By default the process exits with status 1.
 
     Raises:
@@ -97,14 +100,15 @@ def open_member(
     if memory:
         if config.listen_peer_urls or len(config.members()) > 1:
             raise BootRefused("a cluster member needs a data directory to persist its votes and log entries")
-        identity = initial_identity(config)
+        identity = _found_alone(config, MemoryBackend(), environment).identity
         return _assemble(
             config, loop, environment, Recovered(Metadata(identity.cluster_id, identity.member_id)), None, end
         )
     if config.unsafe_no_fsync:
         environment = replace(environment, files=UnsyncedFiles())
     try:
-        return _open_on_disk(config, loop, environment, log or LogSizes(), joining, end)
+        with forcing_new_cluster(config):
+            return _open_on_disk(config, loop, environment, log or LogSizes(), membership, end)
     except StorageError as error:
         raise BootRefused(str(error)) from error
 
@@ -121,14 +125,10 @@ def _open_on_disk(
     loop: asyncio.AbstractEventLoop,
     environment: Environment,
     log: LogSizes,
-    joining: RunningCluster | None,
+    membership: Membership | None,
     end: Callable[[BaseException], None],
 ) -> Member:
-    if Path(config.directory, "member", "snap", "db").exists():
-        raise BootRefused(
-            f"{config.directory} is an etcd data directory, which coord cannot use. "
-            "Save the data with `coord snapshot save`, and create a new directory with `coord snapshot restore`."
-        )
+    refuse_etcd_directory(config)
     files = environment.files
     directory = DataDir(files, Path(config.directory))
     backend: LmdbBackend | None = None
@@ -141,7 +141,10 @@ def _open_on_disk(
         if Wal.exists(files, wal_path):
             wal, recovered = recover_log(files, directory, wal_path, backend, log.segment)
         else:
-            wal, recovered = create_log(files, wal_path, backend, config, joining, log.segment)
+            membership = membership or _found_alone(config, backend, environment)
+            wal, recovered = create_log(files, wal_path, backend, membership, log.segment)
+        if backend.get(Bucket.META, NEWCOMER) is not None:
+            store_newcomer(backend, None)  # if the log is ever lost, the directory must not reuse an ID that has voted
         return _assemble(config, loop, environment, recovered, _Storage(directory, backend, wal, log), end)
     except BaseException:
         if wal is not None:
@@ -150,6 +153,10 @@ def _open_on_disk(
             backend.close()
         directory.close()
         raise
+
+
+def _found_alone(config: ServerConfig, backend: Backend, environment: Environment) -> Membership:
+    return found_alone(load_newcomer(config, backend, environment.random), environment.wall_time())
 
 
 def _assemble(
@@ -172,10 +179,6 @@ def _assemble(
     backend = MemoryBackend() if storage is None else storage.backend
     clock = PauseDetector(environment.monotonic, metrics, lambda pause: state.lessor.lengthen_all(pause))
     state: StateMachine = _make_state(config, identity, backend, lambda: raft.term, clock)
-    if config.force_new_cluster and storage is not None:
-        discard_membership_changes(recovered, backend.applied[0])
-        remove_other_members(state, identity.member_id)
-        backend.seal(*backend.applied)
     raft: RaftDriver = _make_raft(config, environment, recovered, backend, state)
     log_writer: LogWriter = MemoryLogWriter(metrics)
     disk = None
@@ -252,11 +255,16 @@ def _make_state(
 def _make_raft(
     config: ServerConfig, environment: Environment, recovered: Recovered, backend: Backend, state: StateMachine
 ) -> RaftDriver:
+    own, conf = recovered.metadata.member_id, conf_state_of(state.members.list())
+    if not recovered.last_index and own in conf.voters and len(conf.voters) > 1:
+        # It votes, but must not campaign before it has a snapshot: two empty founders of a restored cluster would
+        # otherwise elect a leader without the data.
+        conf = ConfState(tuple(each for each in conf.voters if each != own), (*conf.learners, own))
     return make_raft_driver(
-        recovered.metadata.member_id,
+        own,
         recovered,
         backend.applied[0],
-        conf_state_of(state.members.list()),
+        conf,
         first_term=FIRST_TERM,
         election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
         catch_up=config.snapshot_catchup_entries,

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from typing import Any
 
 from coord._core.version import __version__
 from coord._wire import statuses
 from coord.errors import CoordError
+from coord.server.api import waiting
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.cluster import ClusterApi
 from coord.server.api.concurrency import ConcurrencyApi
@@ -29,9 +31,12 @@ from coord.server.boot import open_member
 from coord.server.config.server_config import DEFAULT_PEER_URL, ServerConfig
 from coord.server.config.urls import Url, parse_url
 from coord.server.local_member import Member
+from coord.server.member.bootstrap import open_database
 from coord.server.member.compaction import AutoCompactor, make_compaction_policy
 from coord.server.member.environment import Environment
-from coord.server.member.joining import contact_cluster
+from coord.server.member.first_start import FirstStart, needs_peers, refuse_misplaced_directory
+from coord.server.member.founding import Membership
+from coord.server.member.healing import Healing
 from coord.server.member.prober import probe_peers
 from coord.server.peers.discovery import discover_cluster
 from coord.server.runtime.invariant import InvariantBroken
@@ -66,6 +71,9 @@ _OPEN_PEER_PORT = (
     "the peer port requires no client certificate: anyone who can reach it can read and change all data; "
     "use https with --peer-client-cert-auth and --peer-trusted-ca-file"
 )
+
+_HOLD_CLIENTS_S = 3.0
+"""How long a starting member looks for a leader before it responds to `coord status` without one."""
 
 _PEER_PING_INTERVAL_S = 0.5
 _LEADERLESS_CHECKS = 3
@@ -124,13 +132,14 @@ class Server:
         self._table: Table | None = None
         self._grpc: GrpcServer | None = None
         self._peers: GrpcServer | None = None
+        self._waiting_servers: list[GrpcServer] = []  # on the same addresses, until the member exists
         self._urls: list[Url] = []
         self._timers: list[Periodic] = []
         self._leaderless_checks = 0
         self._backups: Backups | None = None
         self._expiry = CertificateExpiry(config)
         self._owners: LeaseOwners | None = None
-        self._prober: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._serving_clients = asyncio.Event()
         self._stopping = asyncio.Event()
 
@@ -198,24 +207,27 @@ class Server:
                 listeners.check_free(url)
                 if url.secure:
                     certificates.server_context()
-            await discover_cluster(config)
-            joining = None if self._memory else await contact_cluster(config, self._environment)
+            membership = await self._find_cluster(certificates)
             self._member = open_member(
-                config, loop, environment=self._environment, memory=self._memory, joining=joining, on_fatal=self.fail
+                config,
+                loop,
+                environment=self._environment,
+                memory=self._memory,
+                membership=membership,
+                on_fatal=self.fail,
             )
             self._backups = Backups(self._member)
-            self._table = self._make_table(self._member)
+            self._table = table = self._make_table(self._member)
             http, metrics = self._http_handlers(self._member, self._table, self._backups)
             self._grpc = self._make_grpc(self._table, None if config.listen_client_http_urls else http)
-            self._urls = [self._grpc.listen(url, certificates) for url in urls]
-            for addresses, handler in ((config.listen_client_http_urls, http), (config.listen_metrics_urls, metrics)):
-                for address in addresses:
-                    self._grpc.listen(parse_url(address), certificates, handler)
+            self._urls = self._listen_for_clients(self._grpc, certificates, http, metrics)
             await self._serve_peers(self._member)
             # Probes and metrics must respond while the member waits for a quorum. Clients must not be served yet.
-            self._grpc.holding = True
+            self._grpc.holding = table.starting = True
             await self._grpc.start()
+            self._run_in_background(_release_without_quorum(self._member, self._grpc))
             await self._member.start()
+            table.starting = False
             self._serving_clients.set()
             self._grpc.release()
             self._backups.start()
@@ -229,6 +241,54 @@ class Server:
         self._announce()
         self._start_timers(loop)
         self.started = True
+
+    async def _find_cluster(self, certificates: Certificates) -> Membership | None:
+        """On the first start, wait until this server has founded a cluster with its peers or was admitted to one."""
+        config = self.config
+        if not self._memory:
+            if config.started_before:
+                return None
+            refuse_misplaced_directory(config, self._environment)
+        await discover_cluster(config)
+        if self._memory or not needs_peers(config):
+            return None
+        with open_database(config, self._environment.files) as (_, backend):
+            first_start = FirstStart(config, self._environment, backend)
+            probes = web_handler(Access.of(config), partial(waiting.find_page, first_start))
+            clients = self._make_grpc(Table(()), probes)
+            clients.holding = True
+            peers = self._make_peer_server(waiting.peer_rows(first_start), partial(waiting.refuse_call, first_start))
+            self._waiting_servers = [clients, peers]
+            self._listen_for_clients(clients, certificates, probes, probes)
+            self._listen_for_peers(peers, config.peer_listeners(len(config.members())))
+            await clients.start()
+            await peers.start()
+            membership = await first_start.run()
+            await self._stop_waiting_servers()
+        return membership
+
+    async def _stop_waiting_servers(self) -> None:
+        for server in self._waiting_servers:
+            await server.stop(0)
+        self._waiting_servers = []
+
+    def _listen_for_clients(
+        self, grpc: GrpcServer, certificates: Certificates, http: Handler, metrics: Handler
+    ) -> list[Url]:
+        config = self.config
+        urls = [grpc.listen(parse_url(url), certificates) for url in dict.fromkeys(config.listen_client_urls)]
+        for addresses, handler in ((config.listen_client_http_urls, http), (config.listen_metrics_urls, metrics)):
+            for address in addresses:
+                grpc.listen(parse_url(address), certificates, handler)
+        return urls
+
+    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        def check(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.fail(error)
+
+        self._tasks.append(task := asyncio.create_task(work))
+        task.add_done_callback(check)
 
     def _make_table(self, member: Member) -> Table:
         config, replica, network = self.config, member.replica, member.network
@@ -300,34 +360,49 @@ class Server:
         network = member.network
         network.removed.on_done(lambda _: self._refuse_calls())
         network.must_stop.on_done(lambda _: self.request_stop())
-        urls = [parse_url(url) for url in dict.fromkeys(self.config.peer_listeners(len(member.state.members.list())))]
+        config = self.config
+        urls = config.peer_listeners(len(member.state.members.list()))
         if not urls:
             return
-        security, strict = self.config.peer_security, self.config.strict_reconfig_check
-        service = PeerService(member.replica, network, member.snapshot_sender, member.full_disk, strict=strict)
-        max_bytes = self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN
-        self._peers = GrpcServer(
-            Table(service.rows()),
-            receive_bytes_max=max_bytes,
+        verified = config.peer_security.verifies_clients and all(parse_url(url).secure for url in urls)
+        healing = Healing(member.replica, network, verified_peers=verified)
+        strict = config.strict_reconfig_check
+        service = PeerService(member.replica, network, member.snapshot_sender, member.full_disk, healing, strict=strict)
+        accept = partial(service.accept, config.receive_bytes_max + _PEER_MESSAGE_MARGIN, self._handler_failed)
+        self._peers = self._make_peer_server(service.rows(), accept)
+        self._listen_for_peers(self._peers, urls)
+        for url in map(parse_url, urls):
+            if not url.is_local and not (url.secure and config.peer_security.verifies_clients):
+                _log.warning(_OPEN_PEER_PORT, address=str(url))
+        network.listening = True
+        network.advertised_urls = [url for url in config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
+        await self._peers.start()
+        self._run_in_background(probe_peers(member.replica, network))
+        self._run_in_background(healing.promote_learners())
+        listed = {part.partition("=")[0] for part in config.initial_cluster.split(",")}  # not validated after founding
+        if config.may_found and len(listed) <= 1 and not config.discovery.enabled:
+            self._run_in_background(_advise_join(member))
+
+    def _make_peer_server(self, rows: list[Row], http: Handler) -> GrpcServer:
+        security = self.config.peer_security
+        return GrpcServer(
+            Table(rows),
+            receive_bytes_max=self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN,
             keepalive=KeepalivePolicy(
                 min_ping_interval_s=_PEER_PING_INTERVAL_S,
                 permit_without_stream=True,
                 max_acknowledgement_delay_s=0,  # a delay would use up part of the peers' short ping timeout
             ),
             on_error=self._handler_failed,
-            http=partial(service.accept, max_bytes, self._handler_failed),
+            http=http,
             callers="peer",
             verify_addresses=security.verifies_clients and not security.skip_san_verification,
         )
-        certificates = Certificates(security, self.config.tls)
-        for url in urls:
-            self._peers.listen(url, certificates)
-            if not url.is_local and not (url.secure and security.verifies_clients):
-                _log.warning(_OPEN_PEER_PORT, address=str(url))
-        network.listening = True
-        network.advertised_urls = [url for url in self.config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
-        await self._peers.start()
-        self._prober = asyncio.create_task(probe_peers(member.replica, network), name="prober")
+
+    def _listen_for_peers(self, peers: GrpcServer, urls: Sequence[str]) -> None:
+        certificates = Certificates(self.config.peer_security, self.config.tls)
+        for url in dict.fromkeys(urls):
+            peers.listen(parse_url(url), certificates)
 
     def _refuse_calls(self) -> None:
         """Reject all calls with a status that makes clients fail over to another member."""
@@ -419,9 +494,10 @@ class Server:
             table.end_streams(statuses.STOPPED)
         self._serving_clients.set()  # requests waiting for startup are now rejected
         try:
-            if self._prober is not None:
-                self._prober.cancel()
-                await asyncio.wait((self._prober,))
+            await self._stop_waiting_servers()
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
             if member is not None:
                 await member.network.resign(self.config.election_timeout_ms / 1000)
                 # A removed member does not wait: it has already had a grace period, and the others ignore its
@@ -441,3 +517,24 @@ class Server:
             if grpc is not None:
                 await grpc.stop(_CLOSE_CONNECTIONS_S)
         _log.info("closed etcd server", name=self.config.name)
+
+
+async def _release_without_quorum(member: Member, grpc: GrpcServer) -> None:
+    """Stop holding the clients' connections if a starting member has data but finds no leader."""
+    while grpc.holding:
+        await asyncio.sleep(_HOLD_CLIENTS_S)
+        if member.replica.applied and not member.replica.leader:
+            grpc.release()
+
+
+async def _advise_join(member: Member) -> None:
+    """Warn once if a member whose flags list only itself is part of a larger cluster."""
+    changed = asyncio.Event()
+    member.replica.on_members_changed.append(changed.set)
+    while not (others := [each for each in member.state.members.list() if member.identity.member_id != each.ID]):
+        await changed.wait()
+        changed.clear()
+    _log.warning(
+        "this member has grown into a cluster; add --join to its flags, or it may found a new one if it loses its disk",
+        join=",".join(url for each in others for url in each.peerURLs),
+    )

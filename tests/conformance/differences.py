@@ -42,6 +42,13 @@ _SINCE_36 = "etcd34", "etcd35"  # servers with the old behavior
 _ALL = (*_SINCE_36, "etcd36", "etcd37")
 
 DIFFERENCES: tuple[Difference, ...] = (
+    Difference(
+        "ids after losing the data",
+        "new",
+        dict.fromkeys(_ALL, "same"),
+        "random, not hashes of the peer URLs",
+        ("/etcdserverpb.Cluster/MemberList",),
+    ),
     Difference("range: unknown sort_order", "refused", dict.fromkeys(_SINCE_36, "ignored"), "checked since 3.6"),
     Difference("range: unknown sort_target", "refused", dict.fromkeys(_SINCE_36, CRASH), "checked since 3.6"),
     Difference(

@@ -1,8 +1,9 @@
 """The member list of a single member."""
 
-import hashlib
+import contextlib
 
 from coord._wire import methods, rpc_pb2
+from tests.conformance.wire import Wire
 
 
 def members(wire, **fields):
@@ -28,15 +29,15 @@ def test_name_is_a_flag(fresh):
     assert members(fresh("--name=m1"))[0].name == "m1"
 
 
-def first_eight_bytes(data):
-    return int.from_bytes(hashlib.sha1(data).digest()[:8], "big")
-
-
-def test_ids_are_made_from_peer_urls_and_token(fresh):
-    wire = fresh("--initial-cluster-token=mine")
-    header = wire.status().header
-    assert header.member_id == first_eight_bytes(wire.server.peer_url.encode() + b"mine")
-    assert header.cluster_id == first_eight_bytes(header.member_id.to_bytes(8, "big"))
+def test_ids_of_a_server_that_lost_its_data(fresh, expected):
+    wire = fresh()
+    before = wire.status().header
+    wire.server.kill()
+    wire.server.lose_data()
+    with contextlib.closing(Wire(wire.server.start())) as again:
+        after = again.status().header
+    kept = {after.member_id == before.member_id, after.cluster_id == before.cluster_id}
+    assert kept == {expected("ids after losing the data") == "same"}
 
 
 def test_peer_urls(wire):

@@ -348,7 +348,8 @@ TABLE: dict[str, Row] = {
 
 @pytest.fixture(scope="session")
 def house(server_kind: str, newest_rules: None) -> Iterator[House]:
-    with make_server(server_kind, flags=FLAGS) as server:
+    # A server that is not told about a cluster opens no peer port, and refuses to add members.
+    with make_server(server_kind, flags=(*FLAGS, "--initial-cluster-state=new")) as server:
         wire = Wire(server.start())
         yield House(wire)
         wire.close()

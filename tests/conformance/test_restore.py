@@ -1,17 +1,20 @@
 """The bundled server starts from a snapshot taken by any etcd release."""
 
+import pytest
+
 import coord
 from coord._wire import methods, rpc_pb2
+from coord.errors import Compacted
 from coord.server.config.server_config import ServerConfig
 from coord.server.snapshot.restore import restore
 from tests.support.raw_calls import raw_call
 from tests.support.servers import running
 
 
-def test_history_leases_users_and_alarms_are_restored(fresh_server, tmp_path):
+def test_keys_leases_and_users_are_restored_without_history_and_alarms(fresh_server, tmp_path):
     def facts(client: coord.Client) -> list[object]:
-        keys = [client.get("k"), client.get("k", revision=2), client.lease.time_to_live(lease, keys=True).keys]
-        return [*keys, client.auth.users(), client.maintenance.alarms()]
+        keys = [client.get("k"), client.lease.time_to_live(lease, keys=True).keys]
+        return [*keys, client.auth.users()]
 
     with coord.connect(fresh_server().endpoint, timeout=20) as client:
         lease = client.lease.grant(600).id
@@ -25,3 +28,6 @@ def test_history_leases_users_and_alarms_are_restored(fresh_server, tmp_path):
     restore(tmp_path / "snapshot", ServerConfig(data_dir=str(tmp_path / "data")))
     with running("bundled", data_dir=tmp_path / "data") as server, coord.connect(server.endpoint, timeout=20) as client:
         assert facts(client) == expected
+        assert not client.maintenance.alarms()
+        with pytest.raises(Compacted):
+            client.get("k", revision=2)

@@ -81,6 +81,7 @@ FAILING = {
         "TestEtcdPeerLocalAddr"
     ),
     "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
+    "It founds a cluster with two of its three members.": "TestEtcdPeerNameAuth",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
 """Known failures, which are counted as such. Maps reasons to name patterns."""

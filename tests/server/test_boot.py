@@ -15,15 +15,17 @@ import pytest
 
 from coord._wire import rpc_pb2
 from coord._wire.rpc_pb2 import CompactionRequest, PutRequest, PutResponse, RangeRequest, RangeResponse
+from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord._wire.statuses import Refused
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
 from coord.server.local_member import Member
 from coord.server.member import commands
 from coord.server.member.bootstrap import BootRefused, check_consistency
+from coord.server.member.founding import Membership
 from coord.server.member.replica import Replica
 from coord.server.mvcc.records import record_key
-from coord.server.peers.identity import MemberIdentity, cluster_id, member_id
+from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.runtime.steps import finish
 from coord.server.state.entry_pb2 import MembershipChange
@@ -62,12 +64,6 @@ def value(member: Member, key: bytes) -> bytes | None:
 
 async def put(member: Member, key: bytes, text: bytes) -> PutResponse:
     return PutResponse.FromString(await member.replica.propose(put=PutRequest(key=key, value=text)))
-
-
-def test_ids_are_the_same_as_in_etcd() -> None:
-    member = member_id(["http://127.0.0.1:24111"], "etcd-cluster")
-    identity = MemberIdentity(cluster_id([member]), member)
-    assert (identity.member_id, identity.cluster_id) == (0x8E9AAEDAB51D4DD8, 0x47C6AB1B7F4136A9)
 
 
 def test_the_name_of_the_member_survives_a_restart(tmp_path: Path) -> None:
@@ -206,23 +202,19 @@ def test_a_lease_is_revoked_in_the_term_of_the_leader_that_found_it_expired(monk
 def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path) -> None:
     """The member list may differ, because it may have been the reason for the failure."""
 
-    def settings(*names: str) -> ServerConfig:
-        cluster = ",".join(f"{name}=http://{name}:2380" for name in names)
-        return config(tmp_path, name="a", initial_cluster=cluster, initial_advertise_peer_urls=("http://a:2380",))
+    def among(*ids: int) -> Membership:
+        return Membership(MemberIdentity(7, 1), [MemberMessage(ID=each) for each in ids])
 
     async def check() -> None:
         loop = asyncio.get_running_loop()
         with pytest.raises(BootRefused, match=r"[Nn]o space"):
-            open_member(settings("a", "b", "c"), loop, environment=failing(f"{fault}:ENOSPC"))
-        assert not settings("a").started_before
+            open_member(config(tmp_path), loop, membership=among(1, 2, 3), environment=failing(f"{fault}:ENOSPC"))
+        assert not config(tmp_path).started_before
         for _ in range(2):
-            member = open_member(settings("a", "d"), loop)
-            assert sorted(known.peerURLs[0] for known in member.state.members.list()) == [
-                "http://a:2380",
-                "http://d:2380",
-            ]
+            member = open_member(config(tmp_path), loop, membership=among(1, 4))
+            assert [known.ID for known in member.state.members.list()] == [1, 4]
             await member.stop()
-            assert settings("a").started_before
+            assert config(tmp_path).started_before
 
     run(check)
 

@@ -55,6 +55,12 @@ Flags are also accepted with the `experimental-` prefix. The hidden flags of etc
 
 [Server flags](server-flags.md) describes each flag.
 
+## Operating a cluster
+
+| coord | etcd | Reason |
+|---|---|---|
+{operations}
+
 ## Disks and certificates
 
 | Case | coord | etcd | Reason |
@@ -91,6 +97,42 @@ The counts exclude skipped tests and the following ones, which only etcd can pas
 {not_applicable}
 """
 
+_OPERATIONS = (
+    ("IDs are random.", "They are hashes of URLs.", "A member that lost its disk must not vote as its former self."),
+    ("Founding needs all listed members.", "A majority is enough.", "An empty majority could found the cluster again."),
+    (
+        "A single empty member with a peer port waits for 1.5 s.",
+        "It starts immediately.",
+        "A cluster that it belonged to may call it.",
+    ),
+    (
+        "An empty member at a known peer URL replaces the old one.",
+        "It exits, or reuses the old ID.",
+        "A lost disk needs no operator.",
+    ),
+    (
+        "A new member waits until it is added, and its list need not match the cluster's.",
+        "It exits.",
+        "The order of the steps does not matter.",
+    ),
+    (
+        "A restore runs on one member, takes the members from the server's flags, and bumps and compacts the revision.",
+        "It runs on each member, and bumping is optional.",
+        "Members cannot diverge, and fencing tokens never repeat.",
+    ),
+    ("A restore drops alarms.", "It keeps them.", "They name members that no longer exist."),
+    (
+        "`--force-new-cluster` makes new IDs, bumps the revision, and acts once.",
+        "It keeps the IDs and the revision, and acts on every start.",
+        "Clients must notice the loss, and a forgotten flag must not split the cluster.",
+    ),
+    (
+        "An empty server refuses to start one level above or below a data directory.",
+        "It starts empty.",
+        "That is usually a restore to the wrong path.",
+    ),
+)
+
 PATHS = {
     "/v3/…": "",
     "/v2/…": "like etcd 3.4, [with a few exceptions](../operations/v2.md#differences-from-etcd-34)",
@@ -118,11 +160,15 @@ _DIFFERENT_FLAGS = {
     "max-concurrent-streams": "10,000 by default, whereas etcd has no limit",
     **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
     "warning-unary-request-duration": "similar slow calls to one method are logged at most ten times a second",
+    **dict.fromkeys(
+        ("initial-cluster", "initial-cluster-state", "initial-cluster-token", "force-new-cluster"),
+        "see [operating a cluster](#operating-a-cluster)",
+    ),
     "cipher-suites": "no suites with RC4 or 3DES",
     "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
     + ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag),
 }
-_OWN = {"backup-dir", "backup-interval", "backup-keep", "idle-stop", "ready-fd", "discovery-srv-resolver"}
+_OWN = {"join", "backup-dir", "backup-interval", "backup-keep", "idle-stop", "ready-fd", "discovery-srv-resolver"}
 
 
 def document() -> str:
@@ -132,6 +178,7 @@ def document() -> str:
         paths="\n".join(_paths()),
         flags="\n\n".join(_flags()),
         different="\n".join(f"* `{name}`: {how}." for name, how in _DIFFERENT_FLAGS.items()),
+        operations="\n".join(_row(*cells) for cells in _OPERATIONS),
         differences="\n".join(_difference(each) for each in DIFFERENCES),
         failing=_tests(FAILING),
         not_applicable=_tests(NOT_APPLICABLE),

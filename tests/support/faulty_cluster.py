@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Self
 
 from coord import Client
 from tests.support.servers import CLUSTER, LastingThread, ServerProcess, leader_of
@@ -71,7 +71,7 @@ class FaultyCluster(ServerProcess):
     def running(self) -> bool:
         return any(member.running for member in self.members)
 
-    def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> ServerProcess:
+    def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> Self:
         assert flags is None
         for member in self.members:
             member.start(wait=False)

@@ -25,6 +25,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
+from typing import Self
 
 import grpc
 
@@ -141,6 +142,7 @@ class ServerProcess:
         data_dir: str | os.PathLike[str] | None = None,
         client_url: str | None = None,
         probe: bool = True,
+        peers: bool = False,
     ) -> None:
         """Prepare the server without starting it.
 
@@ -151,6 +153,8 @@ class ServerProcess:
             data_dir: If given, `close` does not remove it.
             client_url: Replaces the TCP port, e.g. ``unix:///tmp/x/sock`` (bundled only).
             probe: Whether `start` waits for a linearizable read. Disable it for TLS, auth and clusters.
+            peers: Open the peer port of a bundled server even if its flags name no cluster. This delays its first
+                start, because it listens for calls from a running cluster.
 
         Raises:
             ServerMissing: If the server is not installed.
@@ -162,6 +166,7 @@ class ServerProcess:
         self.flags = list(flags)
         self.env = dict(env or {})
         self.probe = probe
+        self.peers = peers
         self.ports = [Port(), Port()]
         self.endpoint = client_url or f"http://127.0.0.1:{self.ports[0].number}"
         self.peer_url = f"http://127.0.0.1:{self.ports[1].number}"
@@ -184,7 +189,7 @@ class ServerProcess:
         """Whether the process is alive, even if paused."""
         return self.process is not None and self.process.poll() is None
 
-    def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> ServerProcess:
+    def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> Self:
         """Start or restart the server, optionally with different flags, and wait until it responds.
 
         Raises:
@@ -209,11 +214,13 @@ class ServerProcess:
             f"--data-dir={self.data_dir}",
             f"--listen-client-urls={self.endpoint}",
             f"--advertise-client-urls={self.endpoint}",
-            # Member and cluster IDs are derived from the peer URLs, so two servers in a test must not share them.
-            f"--listen-peer-urls={self.peer_url}",
+            # etcd derives its IDs from the peer URLs, so two servers in a test must not share them.
             f"--initial-advertise-peer-urls={self.peer_url}",
         ]
         given = {flag.partition("=")[0]: flag.partition("=")[2] for flag in self.flags}
+        clustered = any(name.startswith(("--initial-cluster", "--discovery", "--join", "--peer")) for name in given)
+        if self.peers or clustered or "ETCD_INITIAL_CLUSTER" in self.env or self.kind != "bundled":
+            flags.append(f"--listen-peer-urls={self.peer_url}")
         reported = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
         if not reported and self.kind != "bundled":  # on its own, it does not bootstrap a cluster
             flags.append(f"--initial-cluster={given.get('--name', 'default')}={self.peer_url}")
@@ -319,7 +326,7 @@ class ServerProcess:
             port.close()
         shutil.rmtree(self.home, ignore_errors=True)
 
-    def __enter__(self) -> ServerProcess:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

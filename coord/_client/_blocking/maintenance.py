@@ -83,7 +83,7 @@ class Maintenance(Checked):
     def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
     ) -> ClusterMember:
-        """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
+        """Add a member. Start it afterwards with ``--join`` (etcd: ``--initial-cluster-state existing``).
 
         A learner does not vote until it is promoted with `promote_member`. A voting member counts toward the quorum
         immediately, even if it is not running, so adding one with a wrong address to a single-member cluster blocks all

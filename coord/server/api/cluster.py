@@ -15,7 +15,7 @@ from coord._wire.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
 from coord.server.config.urls import parse_url
 from coord.server.local_member import Member
 from coord.server.member.reconfiguration import Reconfiguration
-from coord.server.peers.identity import member_id
+from coord.server.peers.identity import new_member_id
 from coord.server.peers.peer_pb2 import HashRequest
 from coord.server.peers.protocol import HASH, PROMOTE
 from coord.server.runtime.pending import Pending, after, pending_for
@@ -33,7 +33,6 @@ class ClusterApi:
         self._replica = member.replica
         self._state = member.state
         self._ask_leader = member.network.ask_leader
-        self._token = member.config.initial_cluster_token
         self._network = member.network
         strict, learners = member.config.strict_reconfig_check, member.config.max_learners
         self._changes = Reconfiguration(member.replica, member.network, max_learners=learners, strict=strict)
@@ -57,13 +56,13 @@ class ClusterApi:
         return after(self._replica.read_barrier() if request.linearizable else None, self._list)
 
     def member_add(self, ctx: Context, request: rpc_pb2.MemberAddRequest) -> Any:
-        """Add a voter or a learner. Start it afterwards, with ``--initial-cluster-state=existing``.
+        """Add a voter or a learner. The first empty server at its peer URL takes its ID.
 
         Raises:
             Refused: If its URLs are invalid or in use, or the cluster cannot safely add a member now.
         """
         _check_urls(request.peerURLs)
-        new_id = member_id(request.peerURLs, self._token, int(self._replica.environment.wall_time()))
+        new_id = new_member_id(self._replica.environment.random)
         added = rpc_pb2.Member(ID=new_id, peerURLs=sorted(request.peerURLs), isLearner=request.isLearner)
 
         return self._change(rpc_pb2.MemberAddResponse, lambda changes: changes.add(added), member=added)

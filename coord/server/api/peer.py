@@ -13,14 +13,24 @@ from coord._wire import statuses
 from coord._wire.rpc_pb2 import MemberPromoteResponse
 from coord._wire.statuses import Refused, Status
 from coord.server.member.full_disk import FullDisk
+from coord.server.member.healing import Healing
 from coord.server.member.network import Network
 from coord.server.member.reconfiguration import Reconfiguration
 from coord.server.member.renewals import LeaderRenewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.codec import decode_message
 from coord.server.peers.connections import UPGRADE, IncomingConnection
-from coord.server.peers.peer_pb2 import DiskFullRequest, DiskFullResponse, HashRequest, MembersResponse, RenewRequest
+from coord.server.peers.peer_pb2 import (
+    DiskFullRequest,
+    DiskFullResponse,
+    Founding,
+    HashRequest,
+    MembersResponse,
+    Newcomer,
+    RenewRequest,
+)
 from coord.server.peers.protocol import (
+    ADMIT,
     BULK_PATH,
     CLUSTER_KEY,
     DISK_FULL,
@@ -39,7 +49,7 @@ from coord.server.peers.protocol import (
     handshake,
 )
 from coord.server.runtime.logs import logger
-from coord.server.runtime.pending import after
+from coord.server.runtime.pending import after, pending_for
 from coord.server.snapshot.send import SnapshotSender
 from coord.server.transport.handler_table import CallStream, Context, Row
 from coord.server.transport.http1 import Exchange
@@ -51,6 +61,11 @@ _log = logger(__name__)
 _NOT_A_MEMBER: Final = Status(statuses.UNAVAILABLE, "the caller is not in this member's list of members")
 """UNAVAILABLE makes a new member retry, since this member may not have applied its addition yet."""
 
+_OTHER_CLUSTER: Final = (
+    "; these servers belong to different clusters. Check the peer URLs. After a restore or recovery, stop the members "
+    "of the old cluster and move their data directories aside"
+)
+
 _MAX_LOGGED: Final = 100
 """Limit on logged rejection reasons. They contain caller-supplied text, which must not exhaust memory."""
 
@@ -59,7 +74,14 @@ class PeerService:
     """Handles calls from other members."""
 
     def __init__(
-        self, replica: Replica, network: Network, sender: SnapshotSender, full_disk: FullDisk, *, strict: bool = True
+        self,
+        replica: Replica,
+        network: Network,
+        sender: SnapshotSender,
+        full_disk: FullDisk,
+        healing: Healing,
+        *,
+        strict: bool = True,
     ) -> None:
         """For `strict` see `Reconfiguration`."""
         self._replica = replica
@@ -67,6 +89,7 @@ class PeerService:
         self._reconfiguration = Reconfiguration(replica, network, strict=strict)
         self._sender = sender
         self._full_disk = full_disk
+        self._healing = healing
         self._renewals = LeaderRenewals(replica)
         self._identity = replica.identity
         self._logged: set[str] = set()  # reasons for which members were rejected
@@ -77,6 +100,7 @@ class PeerService:
             Row(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
             Row(STATE, self.state, needs_leader=False),
             Row(MEMBERS, self.members, needs_leader=False),
+            Row(ADMIT, self.admit, needs_leader=False),
             Row(HASH, self.hash, needs_leader=False),
             Row(DISK_FULL, self.disk_full, needs_leader=False),
             Row(PROMOTE, self.promote),
@@ -136,7 +160,22 @@ class PeerService:
 
     def members(self, ctx: Context, request: Any) -> MembersResponse:
         """Return the members of this cluster. New members call this before they can identify themselves."""
-        return MembersResponse(cluster_id=self._identity.cluster_id, members=self._replica.state.members.list())
+        members = self._replica.state.members
+        return MembersResponse(
+            cluster_id=self._identity.cluster_id,
+            members=members.list(),
+            founding=Founding.FromString(members.founding),
+            leader=self._replica.leader,
+            seen=[each.ID for each in members.list() if self._network.senders.version(each.ID) is not None],
+        )
+
+    def admit(self, ctx: Context, request: Newcomer) -> Any:
+        """Make an empty server a member, and return the members.
+
+        Raises:
+            Refused: See `Healing.admit`.
+        """
+        return pending_for(self._healing.admit(request)).map(lambda _: self.members(ctx, request))
 
     def promote(self, ctx: Context, request: Any) -> Any:
         """Promote a learner on behalf of another member's client.
@@ -197,6 +236,8 @@ class PeerService:
                 text = f"wrong {key}: expected {value}, got {metadata.get(key)!s}"
                 if key == VERSION_KEY:
                     text += "; these versions of coord cannot form a cluster, so run the same one on all members"
+                elif key == CLUSTER_KEY:
+                    text += _OTHER_CLUSTER
                 self._log_refusal(address, text)
                 raise Refused(Status(statuses.FAILED_PRECONDITION, text))
         if sender.member == self._identity.member_id:

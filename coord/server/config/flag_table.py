@@ -100,7 +100,8 @@ _SET = (
     Flag("advertise-client-urls", _L, "http://localhost:2379", "client URLs to advertise"),
     Flag("initial-cluster", _T, "", "initial members as name=URL,… (default this one)"),
     Flag("initial-cluster-state", _T, "new", "new or existing", choices=("new", "existing")),
-    Flag("initial-cluster-token", _T, "etcd-cluster", "distinguishes clusters with the same URLs"),
+    Flag("initial-cluster-token", _T, "etcd-cluster", "must be the same on all initial members"),
+    Flag("join", _L, "", "peer URLs of a running cluster to add this member to"),
     Flag("discovery", _T, "", "discovery URL for bootstrapping the cluster", "discovery.url"),
     Flag("discovery-proxy", _T, "", "HTTP proxy for requests to --discovery", "discovery.http_proxy"),
     Flag("discovery-token", _T, "", "v3 discovery token for bootstrapping the cluster", "discovery.token"),
@@ -196,7 +197,7 @@ _SET = (
     Flag("idle-stop", _F, "0", "exit after this many seconds with no clients or leases", "idle_stop_s"),
     Flag("config-file", _T, "", "YAML file that overrides all other settings", support=_OK),
     Flag("ready-fd", _I, "-1", "file descriptor to notify when the server is ready"),
-    Flag("force-new-cluster", _B, "false", "force a one-member cluster after losing all other members"),
+    Flag("force-new-cluster", _B, "false", "continue as a new one-member cluster; prefer coord recover"),
 )
 
 _ACCEPTED = (

@@ -53,11 +53,12 @@ class ServerConfig:
             addresses, where only this server's names are allowed.
         listen_peer_urls: The URLs to listen on for peer traffic. If empty, a cluster member uses etcd's default, and a
             standalone member opens no peer port and accepts no other members.
-        initial_advertise_peer_urls: The peer URLs advertised in the member list. The member ID is derived from them.
+        initial_advertise_peer_urls: The peer URLs advertised in the member list.
         initial_cluster: The members at bootstrap, as ``name=url,…``; empty means only this one.
-        initial_cluster_state: "new" or "existing".
-        force_new_cluster: Start a one-member cluster from this member's data after all others are permanently lost.
-        initial_cluster_token: Mixed into member IDs, so that two clusters with the same URLs have different IDs.
+        initial_cluster_state: "new", or "existing" for a member that must never found a cluster.
+        join: Peer URLs of a running cluster that an empty member adds itself to. Overrides `initial_cluster`.
+        force_new_cluster: Recover this member's data as a one-member cluster, unless the previous start did so.
+        initial_cluster_token: Founders must have the same token.
         discovery: Discovers the initial members, as an alternative to `initial_cluster`.
         proxy: "off" for a member; "on" or "readonly" for a v2 proxy.
         proxy_failure_wait_ms: The interval between a proxy's health checks.
@@ -133,6 +134,7 @@ class ServerConfig:
     initial_cluster: str = ""
     initial_cluster_state: str = "new"
     initial_cluster_token: str = "etcd-cluster"
+    join: Sequence[str] = ()
     force_new_cluster: bool = False
     discovery: Discovery = field(default_factory=Discovery)
     proxy: str = "off"
@@ -195,8 +197,17 @@ class ServerConfig:
 
         The write-ahead log is created last, so an interrupted bootstrap is retried.
         """
-        log = Path(self.wal_dir) if self.wal_dir else Path(self.directory, "member", "wal")
-        return any(log.glob("*.wal"))
+        return any(self.log_directory.glob("*.wal"))
+
+    @property
+    def log_directory(self) -> Path:
+        """The effective directory of the write-ahead log."""
+        return Path(self.wal_dir) if self.wal_dir else Path(self.directory, "member", "wal")
+
+    @property
+    def may_found(self) -> bool:
+        """False if an empty member must wait for a running cluster."""
+        return self.initial_cluster_state == "new" and not self.join
 
     @property
     def proxy_file(self) -> Path:
@@ -261,7 +272,7 @@ class ServerConfig:
 
     def peer_listeners(self, members: int) -> Sequence[str]:
         """Return the peer URLs to listen on, given the cluster size."""
-        default = (DEFAULT_PEER_URL,) if self.initial_cluster or members > 1 else ()
+        default = (DEFAULT_PEER_URL,) if self.initial_cluster or self.join or members > 1 else ()
         return self.listen_peer_urls or default
 
     def members(self) -> dict[str, tuple[str, ...]]:
@@ -270,7 +281,7 @@ class ServerConfig:
         Raises:
             ConfigError: If `initial_cluster` is invalid or does not contain this member.
         """
-        if not self.initial_cluster:
+        if self.join or not self.initial_cluster:
             return {self.name: tuple(self.initial_advertise_peer_urls)}
         found = parse_members(self.initial_cluster)
         if self.name not in found:
@@ -317,7 +328,7 @@ class ServerConfig:
         clients = (*self.listen_client_urls, *self.listen_client_http_urls)
         for url in (*clients, *self.listen_metrics_urls, *self.listen_peer_urls):
             check_bindable(parse_config_url(url))
-        for url in (*self.advertise_client_urls, *self.initial_advertise_peer_urls):
+        for url in (*self.advertise_client_urls, *self.initial_advertise_peer_urls, *self.join):
             parse_config_url(url)
         if not self.listen_client_urls:
             raise ConfigError("no client URL to listen on")
@@ -418,7 +429,7 @@ class ServerConfig:
                 f"--initial-cluster has {self.name}={','.join(sorted(members[self.name]))} "
                 f"but missing from --initial-advertise-peer-urls={','.join(sorted(self.initial_advertise_peer_urls))}"
             )
-        if self.initial_cluster_state == "existing" and len(members) == 1:
+        if self.initial_cluster_state == "existing" and len(members) == 1 and not self.join:
             raise ConfigError('--initial-cluster-state "existing" requires the other members in --initial-cluster')
         self._validate_peers(members)
 

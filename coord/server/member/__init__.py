@@ -11,7 +11,8 @@ Start with `replica.py`: it turns requests into log entries, writes them in batc
     raft_driver                Raft, with its log in memory
     log_writer, flusher        write the log and the database on worker threads
     network, outbox            Raft's messages and clock, and leadership
-    reconfiguration, joining   membership changes, and a new member's first contact
+    reconfiguration, healing   membership changes by an operator, and by the leader itself
+    first_start, founding      how an empty or restored directory becomes a member
     bootstrap                  creates or recovers the log and the database
     expiry, compaction, ...    background work
     environment                clocks, randomness, threads, disk and connections, which the simulator replaces

@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 from coord._wire.statuses import NOT_LEADER, Refused
 from coord.server.member import commands
 from coord.server.member.raft_driver import RaftDriver
+from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, Entry
 from coord.server.runtime.steps import Steps
 from coord.server.state.entry_pb2 import Envelope
@@ -53,6 +54,9 @@ class EntryApplier:
                 return _outcome_steps(envelope, result)
             if changes_members:
                 self._consensus.apply_change(entry.data)
+                if replaced := envelope.membership_change.replaced:
+                    # Its successor is only a learner, so the entry still changes at most one voter.
+                    self._consensus.apply_change(ConfChange(ChangeKind.REMOVE, replaced).encode())
                 for call in self._on_members_changed:
                     call()
         except Refused as refused:

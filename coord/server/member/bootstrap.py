@@ -5,23 +5,27 @@ database, the directory is rejected with recovery instructions.
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 from coord._system.files import is_private
-from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord.errors import CoordError
 from coord.server.config.server_config import ServerConfig
-from coord.server.peers.identity import IDENTITY, MemberIdentity, cluster_id, encode_identity, member_id
+from coord.server.member.founding import Membership, describe
+from coord.server.mvcc.records import revision_key
+from coord.server.mvcc.store import SCHEDULED_COMPACTION
+from coord.server.peers.identity import IDENTITY, MemberIdentity, encode_identity
+from coord.server.peers.peer_pb2 import Newcomer
 from coord.server.raft.consensus import SnapshotMetadata
 from coord.server.runtime.logs import logger
-from coord.server.state.members import conf_state_of
-from coord.server.storage.backend import Bucket
+from coord.server.state.members import FOUNDING, conf_state_of
+from coord.server.storage.backend import Backend, Bucket
 from coord.server.storage.data_dir import DataDir, make_directories
 from coord.server.storage.errors import StorageError
-from coord.server.storage.files import Files, RealFiles
-from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.files import Files
+from coord.server.storage.lmdb_backend import LmdbBackend, default_map_size
 from coord.server.storage.wal.format import Metadata
 from coord.server.storage.wal.log import Wal
 from coord.server.storage.wal.recovery import Recovered
@@ -31,25 +35,15 @@ _log = logger(__name__)
 FIRST_TERM = 1
 """The term preceding the first leader's, so that a new server reports Raft term 2, as etcd does."""
 
+NEWCOMER = b"coordNewcomer"
+"""Key in the META bucket: the directory's ID and founding state, until it has a log."""
+
 _INITIAL_POSITION = (1, FIRST_TERM)
 """Index and term of the initial snapshot mark of a new cluster. The log has no entry there."""
 
 
 class BootRefused(CoordError):
     """The data directory cannot be used. The message says why and what to do."""
-
-
-@dataclass(frozen=True, slots=True)
-class RunningCluster:
-    """A running cluster that this member joins, as reported by the other members.
-
-    Attributes:
-        identity: The identity of this member.
-        members: All members, including this one.
-    """
-
-    identity: MemberIdentity
-    members: list[MemberMessage]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,19 +61,55 @@ class LogSizes:
     snapshot: int = 64 << 20
 
 
-def initial_identity(config: ServerConfig) -> MemberIdentity:
-    """Return the identity for a new data directory."""
-    ids = {each.name: each.ID for each in initial_members(config)}
-    return MemberIdentity(cluster_id(ids.values()), ids[config.name])
+@contextlib.contextmanager
+def open_database(config: ServerConfig, files: Files) -> Iterator[tuple[DataDir, LmdbBackend]]:
+    """Lock a data directory and open its database, for work that precedes the member's start.
+
+    Raises:
+        BootRefused: If the directory is in use or cannot be read or written.
+        OSError: If it cannot be created.
+    """
+    refuse_etcd_directory(config)
+    try:
+        with contextlib.closing(DataDir(files, Path(config.directory))) as directory:
+            backend = LmdbBackend.open(files, directory.db, map_size=default_map_size(config.quota_bytes))
+            with contextlib.closing(backend):
+                yield directory, backend
+    except StorageError as error:
+        raise BootRefused(str(error)) from error
 
 
-def initial_members(config: ServerConfig) -> list[MemberMessage]:
-    """Return the initial members of a new cluster."""
-    token = config.initial_cluster_token
-    return [
-        MemberMessage(ID=member_id(urls, token), name=name, peerURLs=sorted(urls))
-        for name, urls in config.members().items()
-    ]
+def refuse_etcd_directory(config: ServerConfig) -> None:
+    """Raise `BootRefused` if the data directory was created by etcd."""
+    if Path(config.directory, "member", "snap", "db").exists():
+        raise BootRefused(
+            f"{config.directory} is an etcd data directory, which coord cannot use. "
+            "Save the data with `coord snapshot save`, and create a new directory with `coord snapshot restore`."
+        )
+
+
+def load_newcomer(config: ServerConfig, backend: Backend, random: Random) -> Newcomer:
+    """Return the stored state of a directory without a log, completed from the configuration.
+
+    Raises:
+        BootRefused: If the database belongs to a member whose log is missing.
+    """
+    if index := backend.applied[0]:
+        raise BootRefused(
+            f"the database holds log entry {index}, but there is no log in {config.log_directory}. "
+            "Restore the log (check --wal-dir if it was on another disk) or restore from a snapshot."
+        )
+    return describe(Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b""), config, random)
+
+
+def store_newcomer(backend: LmdbBackend, newcomer: Newcomer | None) -> None:
+    """Durably store or delete the state of a directory without a log."""
+    if newcomer is None:
+        backend.delete(Bucket.META, NEWCOMER)
+    else:
+        backend.put(Bucket.META, NEWCOMER, newcomer.SerializeToString())
+    backend.seal(*backend.applied)
+    backend.flush()
 
 
 def warn_if_accessible(directory: Path) -> None:
@@ -105,62 +135,25 @@ def prepare_wal_path(config: ServerConfig, directory: DataDir, files: Files) -> 
     return path
 
 
-def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) -> None:
-    """Create the data directory of a founding member with a prepopulated database, which `fill` writes.
-
-    Raises:
-        BootRefused: If the directory cannot be written or is in use.
-        OSError: If the directory cannot be created.
-    """
-    files = RealFiles()
-    try:
-        with contextlib.ExitStack() as stack:
-            directory = DataDir(files, Path(config.directory))
-            stack.callback(directory.close)
-            with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
-                fill(incoming)
-                incoming.seal(0, 0)
-                incoming.flush()
-            # Done last, or a server could start with the partial data left by an interrupted restore.
-            files.replace_database(directory.incoming, directory.db)
-            files.remove_database(directory.incoming)
-            backend = LmdbBackend.open(files, directory.db)
-            stack.callback(backend.close)
-            wal, _ = create_log(
-                files, prepare_wal_path(config, directory, files), backend, config, None, LogSizes().segment
-            )
-            wal.close()
-    except StorageError as error:
-        raise BootRefused(str(error)) from error
-
-
 def create_log(
-    files: Files,
-    path: Path,
-    backend: LmdbBackend,
-    config: ServerConfig,
-    joining: RunningCluster | None,
-    segment_size: int,
+    files: Files, path: Path, backend: LmdbBackend, membership: Membership, segment_size: int
 ) -> tuple[Wal, Recovered]:
     """Store the identity and the initial members, then create an empty log."""
-    identity, members = initial_identity(config), initial_members(config)
-    if joining is not None:
-        identity, members = joining.identity, joining.members
-    index = backend.applied[0]
-    if index:
-        raise BootRefused(
-            f"the database holds log entry {index}, but there is no log in {path}. "
-            "Restore the log (check --wal-dir if it was on another disk) or restore from a snapshot."
-        )
+    identity, founding = membership.identity, membership.founding
     # An earlier start with other settings may have failed after this point.
-    for stored, _ in list(backend.scan(Bucket.MEMBERS)):
-        backend.delete(Bucket.MEMBERS, stored)
+    for bucket in (Bucket.MEMBERS, Bucket.CLUSTER):
+        for stored, _ in list(backend.scan(bucket)):
+            backend.delete(bucket, stored)
     backend.put(Bucket.META, IDENTITY, encode_identity(identity))
-    for member in members:
+    for member in membership.members:
         backend.put(Bucket.MEMBERS, member.ID.to_bytes(8, "big"), member.SerializeToString(deterministic=True))
+    if founding is not None:
+        backend.put(Bucket.CLUSTER, FOUNDING, founding.SerializeToString(deterministic=True))
+        if founding.revision and membership.has_state:
+            backend.put(Bucket.META, SCHEDULED_COMPACTION, revision_key(founding.revision, 0))
     backend.seal(0, 0)
     backend.flush()
-    mark = _initial_mark(members, joins=joining is not None)
+    mark = _initial_mark(membership)
     metadata = Metadata(identity.cluster_id, identity.member_id)
     _log.info("created a new data directory", member=f"{identity.member_id:x}", cluster=f"{identity.cluster_id:x}")
     wal = Wal.create(files, path, metadata, mark=mark, segment_size=segment_size)
@@ -168,16 +161,17 @@ def create_log(
     return wal, Recovered(metadata, mark=mark)
 
 
-def _initial_mark(members: list[MemberMessage], *, joins: bool) -> SnapshotMetadata:
+def _initial_mark(membership: Membership) -> SnapshotMetadata:
     """Return the snapshot mark at the start of a new log.
 
-    The log of a new cluster starts after a snapshot of its initial membership, which no log entry contains. So a member
-    that joins later with an empty directory is sent a snapshot rather than the log. (For a cluster that starts with one
-    member, `make_raft_driver` does the same.)
+    The log of a new cluster starts after a snapshot of its initial state, which no log entry contains. So a member that
+    does not have that state is sent a snapshot rather than the log. (For a cluster that starts with one empty member,
+    `make_raft_driver` does the same.)
     """
-    if joins or len(members) == 1:
+    founding = membership.founding
+    if founding is None or not membership.has_state or (len(founding.members) == 1 and not founding.digest):
         return SnapshotMetadata(0, 0)
-    return SnapshotMetadata(*_INITIAL_POSITION, conf_state_of(members))
+    return SnapshotMetadata(*_INITIAL_POSITION, conf_state_of(membership.members))
 
 
 def recover_log(

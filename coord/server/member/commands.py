@@ -13,7 +13,10 @@ from coord.server.runtime.invariant import invariant
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
 
 VERSION = 1
-"""The envelope version that is written, and the only one that can be read."""
+"""The envelope version of most entries."""
+
+MAX_VERSION = 2
+"""The envelope version of the changes in `CHANGE_VERSIONS`. An older server must stop there, not misread their kind."""
 
 _KINDS_ADDED = {
     1: "put delete_range txn compaction lease_grant lease_revoke lease_checkpoint alarm "
@@ -24,7 +27,15 @@ _KINDS_ADDED = {
 KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for kind in kinds.split()}
 """The data version that a member needs to apply each command type; see `version.DATA_VERSION`."""
 
-_CHANGE_KINDS = {MembershipChange.REMOVE: ChangeKind.REMOVE, MembershipChange.PROMOTE: ChangeKind.ADD_VOTER}
+CHANGE_VERSIONS = {MembershipChange.JOIN: 3, MembershipChange.REPLACE: 3}
+"""The kinds of membership change that need a newer version than `KIND_VERSIONS` says."""
+
+_CHANGE_KINDS = {
+    MembershipChange.REMOVE: ChangeKind.REMOVE,
+    MembershipChange.PROMOTE: ChangeKind.ADD_VOTER,
+    MembershipChange.JOIN: ChangeKind.ADD_LEARNER,
+    MembershipChange.REPLACE: ChangeKind.ADD_LEARNER,  # the applier also removes the replaced member
+}
 
 _TAGS = {field.name: varint(field.number << 3 | 2) for field in Envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
 """The protobuf tag of each command type: its field number, and the wire type of a message."""
@@ -84,7 +95,9 @@ def encode_change(request_id: int, member_id: int, change: MembershipChange) -> 
     kind = _CHANGE_KINDS.get(change.kind, ChangeKind.UPDATE)
     if change.kind == MembershipChange.ADD:
         kind = ChangeKind.ADD_LEARNER if change.member.isLearner else ChangeKind.ADD_VOTER
-    return ConfChange(kind, change.member.ID, encode(request_id, member_id, {"membership_change": change})).encode()
+    version = MAX_VERSION if change.kind in CHANGE_VERSIONS else VERSION
+    envelope = Envelope(version=version, request_id=request_id, member_id=member_id, membership_change=change)
+    return ConfChange(kind, change.member.ID, envelope.SerializeToString()).encode()
 
 
 def decode(data: bytes) -> Envelope:
@@ -97,9 +110,9 @@ def decode(data: bytes) -> Envelope:
         envelope = Envelope.FromString(data)
     except DecodeError as error:
         raise UnreadableEntry(f"log entry of {len(data)} bytes is not an envelope: {error}") from error
-    if envelope.version != VERSION:
+    if not VERSION <= envelope.version <= MAX_VERSION:
         raise UnreadableEntry(
-            f"log entry has format version {envelope.version}, but the highest supported is {VERSION}: "
+            f"log entry has format version {envelope.version}, but the highest supported is {MAX_VERSION}: "
             "it was written by a newer version of coord; start that version"
         )
     return envelope

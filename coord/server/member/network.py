@@ -54,6 +54,7 @@ class Network:
     """Connects a replica to the other members' replicas. Runs entirely on the loop.
 
     Attributes:
+        dialer: Calls servers that are not members.
         senders: The peers that send messages to this member.
         advertised_urls: Peer URLs in this member's configuration. They may be newer than those in its membership.
         listening: True if other members can connect to this one.
@@ -75,6 +76,7 @@ class Network:
         fetch_snapshot: Callable[[Message], None],
     ) -> None:
         """`fetch_snapshot` is called with each `SNAP` message whose snapshot this member needs."""
+        self.dialer = dialer
         self.listening = False
         self.advertised_urls: Sequence[str] = ()
         self.removed: Pending[None] = Pending()
@@ -147,7 +149,10 @@ class Network:
         if not self.removed.done:
             self.removed.resolve(None)
             self._loop.call_soon(self._replica.fail_pending)  # after the results of applied entries are delivered
-            _log.warning("this member was removed from the cluster and is stopping; its data directory can be deleted")
+            _log.warning(
+                "this member was removed from the cluster and is stopping; its data directory can be deleted",
+                hint="a directory that was replaced by an empty one can never be used again",
+            )
             self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.must_stop.resolve, None)
 
     def suspend(self) -> None:

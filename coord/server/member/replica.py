@@ -224,7 +224,10 @@ class Replica:
         Raises:
             Refused: If the change was not proposed, and never will be.
         """
-        self._admit({"membership_change": change})
+        body = {"membership_change": change}
+        if (waiting := self._check_versions(body)) is not None:
+            return Chained(waiting, partial(self.propose_change, change))
+        self._admit(body)
         request_id = self._ids.next()
         data = commands.encode_change(request_id, self.identity.member_id, change)
         return self._enqueue(request_id, CONF_CHANGE, data)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coord._wire.statuses import FAILED_PRECONDITION, Refused, Status
-from coord.server.member.commands import KIND_VERSIONS
+from coord.server.member.commands import CHANGE_VERSIONS, KIND_VERSIONS
 from coord.server.runtime.pending import Pending, pending_for
 from coord.server.state.members import Members
 
@@ -43,23 +43,26 @@ class VersionGuard:
             Refused: If a member is too old.
         """
         (kind,) = body
-        needed = KIND_VERSIONS[kind]
-        if needed == 1 or needed <= self._stored() or not self._unknown(needed):
+        needed, replaced = KIND_VERSIONS[kind], 0
+        if kind == "membership_change":
+            needed, replaced = CHANGE_VERSIONS.get(body[kind].kind, needed), body[kind].replaced
+        if needed == 1 or needed <= self._stored() or not self._unknown(needed, replaced):
             return None
-        return pending_for(self._wait(needed))
+        return pending_for(self._wait(needed, replaced))
 
-    def _unknown(self, needed: int) -> list[int]:
+    def _unknown(self, needed: int, replaced: int) -> list[int]:
         """Return the members whose version is unknown, or raise if any member is too old."""
-        versions = {each.ID: self._version_of(each.ID) for each in self._members.list() if self._own_id != each.ID}
+        others = [each.ID for each in self._members.list() if each.ID not in (self._own_id, replaced)]
+        versions = {member: self._version_of(member) for member in others}
         for member, version in versions.items():
             if version is not None and version < needed:
                 raise _refusal(needed, f"member {member:x} has version {version}; upgrade it")
         return [member for member, version in versions.items() if version is None]
 
-    async def _wait(self, needed: int) -> None:
+    async def _wait(self, needed: int, replaced: int) -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + CONNECT_SECONDS
-        while unknown := self._unknown(needed):
+        while unknown := self._unknown(needed, replaced):
             if clock() >= deadline:
                 raise _refusal(needed, f"member {unknown[0]:x} has not published its version; start or remove it")
             await asyncio.sleep(_POLL_SECONDS)

@@ -11,6 +11,7 @@ Source: etcd server/etcdserver/api/v2discovery and v3discovery, client/pkg/srv.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import cycle
@@ -25,7 +26,6 @@ from coord.server.config.errors import require_package
 from coord.server.config.server_config import ServerConfig
 from coord.server.config.urls import parse_members, parse_url
 from coord.server.peers.dialer import Dialer
-from coord.server.peers.identity import member_id
 from coord.server.runtime.logs import logger
 from coord.server.transport.certificates import Certificates
 
@@ -63,7 +63,7 @@ async def discover_cluster(config: ServerConfig) -> None:
         DiscoveryError: The token is unknown, or the discovery service rejects this server.
     """
     discovery = config.discovery
-    if not discovery.enabled or config.started_before:
+    if not discovery.enabled or config.join or config.started_before:
         return
     own = tuple(sorted(config.initial_advertise_peer_urls))
     if discovery.domain:
@@ -72,9 +72,9 @@ async def discover_cluster(config: ServerConfig) -> None:
         if own not in founders and config.initial_cluster_state == "existing":
             raise DiscoveryError(f"cannot find {own[0]} in the SRV records; add its record first")
     else:
-        # Do not use the whole URL: servers may contact different members of the service but must compute the same IDs.
+        # Do not use the whole URL: servers may contact different members of the service but need the same token.
         config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
-        entry = f"{member_id(own, config.initial_cluster_token):x}", _listed(config.name, own)
+        entry = _entry_key(own, config.initial_cluster_token), _listed(config.name, own)
         founders = await find_founders(config, entry)
     if own not in founders:
         listed = ", ".join(urls[0] for urls in founders)
@@ -86,7 +86,7 @@ async def discover_cluster(config: ServerConfig) -> None:
 
 
 async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = None) -> list[PeerUrls]:
-    """Wait until all founders are known, registering `entry` (a member ID and its ``name=url,…``) if there is room.
+    """Wait until all founders are known, registering `entry` (a key and its ``name=url,…``) if there is room.
 
     Raises:
         DiscoveryError: The token is unknown, or the discovery service rejects this server.
@@ -109,6 +109,12 @@ async def keep_trying(step: Callable[[], Awaitable[T]]) -> T:
                 logged = str(reason)
                 _log.warning("waiting for the cluster", reason=logged)
         await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _entry_key(urls: PeerUrls, token: str) -> str:
+    """Return the key under which a server registers. It is the ID that etcd would give the member."""
+    digest = hashlib.sha1(("".join(urls) + token).encode(), usedforsecurity=False).digest()
+    return f"{int.from_bytes(digest[:8], 'big'):x}"
 
 
 def _listed(name: str, urls: PeerUrls) -> str:

@@ -1,10 +1,13 @@
-"""Member and cluster IDs. The same configuration yields the same IDs as in etcd."""
+"""Member and cluster IDs.
+
+They are random. If they were derived from the configuration, as in etcd, a member that lost its disk could vote as its
+former self, and empty members could found "the same" cluster again.
+"""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable
 from dataclasses import dataclass
+from random import Random
 from typing import Final
 
 
@@ -24,20 +27,9 @@ class MemberIdentity:
         return f"member {self.member_id:x} of cluster {self.cluster_id:x}"
 
 
-def member_id(peer_urls: Iterable[str], token: str, added_at: int | None = None) -> int:
-    """Compute a member's ID. `added_at` (Unix seconds) is set if it joins a running cluster."""
-    text = "".join(sorted(peer_urls)) + token + ("" if added_at is None else str(added_at))
-    return _hash64(text.encode())
-
-
-def cluster_id(member_ids: Iterable[int]) -> int:
-    """Compute the ID of the cluster that starts with these members."""
-    return _hash64(b"".join(one.to_bytes(8, "big") for one in sorted(member_ids)))
-
-
-def _hash64(data: bytes) -> int:
-    # SHA-1 because etcd uses it. This is not used for security.
-    return int.from_bytes(hashlib.sha1(data, usedforsecurity=False).digest()[:8], "big")
+def new_member_id(random: Random) -> int:
+    """Return a random ID. It is never 0, which Raft uses for "no member"."""
+    return random.randrange(1, 1 << 64)
 
 
 IDENTITY: Final = b"coordIdentity"

@@ -125,12 +125,54 @@ class MembersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class MembersResponse(_message.Message):
-    __slots__ = ("cluster_id", "members")
+    __slots__ = ("cluster_id", "members", "founding", "leader", "seen", "newcomer")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
+    NEWCOMER_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
-    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ...) -> None: ...
+    founding: Founding
+    leader: int
+    seen: _containers.RepeatedScalarFieldContainer[int]
+    newcomer: Newcomer
+    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., leader: _Optional[int] = ..., seen: _Optional[_Iterable[int]] = ..., newcomer: _Optional[_Union[Newcomer, _Mapping]] = ...) -> None: ...
+
+class Founding(_message.Message):
+    __slots__ = ("token", "members", "digest", "revision")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    token: str
+    members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
+    digest: bytes
+    revision: int
+    def __init__(self, token: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., digest: _Optional[bytes] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class Newcomer(_message.Message):
+    __slots__ = ("member", "digest", "min_revision", "founding", "alone", "token", "founders", "join", "lost")
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    ALONE_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FOUNDERS_FIELD_NUMBER: _ClassVar[int]
+    JOIN_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    member: _rpc_pb2.Member
+    digest: bytes
+    min_revision: int
+    founding: Founding
+    alone: bool
+    token: str
+    founders: _containers.RepeatedScalarFieldContainer[str]
+    join: bool
+    lost: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., digest: _Optional[bytes] = ..., min_revision: _Optional[int] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., alone: bool = ..., token: _Optional[str] = ..., founders: _Optional[_Iterable[str]] = ..., join: bool = ..., lost: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HashRequest(_message.Message):
     __slots__ = ("revision", "index")

@@ -29,6 +29,7 @@ LEASE_TIME_TO_LIVE: Final = Method(
 STATE: Final = Method(f"{_SERVICE}/State", peer_pb2.StateRequest, peer_pb2.StateResponse, CallKind.SERVER_STREAM)
 MEMBERS: Final = Method(f"{_SERVICE}/Members", peer_pb2.MembersRequest, peer_pb2.MembersResponse, CallKind.UNARY)
 DISK_FULL: Final = Method(f"{_SERVICE}/DiskFull", peer_pb2.DiskFullRequest, peer_pb2.DiskFullResponse, CallKind.UNARY)
+ADMIT: Final = Method(f"{_SERVICE}/Admit", peer_pb2.Newcomer, peer_pb2.MembersResponse, CallKind.UNARY)
 HASH: Final = Method(f"{_SERVICE}/Hash", peer_pb2.HashRequest, rpc_pb2.HashKVResponse, CallKind.UNARY)
 PROMOTE: Final = Method(
     f"{_SERVICE}/Promote", rpc_pb2.MemberPromoteRequest, rpc_pb2.MemberPromoteResponse, CallKind.UNARY

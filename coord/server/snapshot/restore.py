@@ -1,59 +1,102 @@
-"""Creates a data directory from a backup file."""
+"""Creates a data directory from a backup file.
 
+The directory has the data, but no members and no log. Its first start founds a new cluster, and the other founders
+receive the data from it; see `coord.server.member.founding`.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterable
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 from coord.server.config.server_config import ServerConfig
-from coord.server.member.bootstrap import create_with_data
-from coord.server.mvcc.records import main_revision, revision_key
-from coord.server.mvcc.store import SCHEDULED_COMPACTION
+from coord.server.member.bootstrap import NEWCOMER, open_database, store_newcomer
+from coord.server.mvcc.records import main_revision
+from coord.server.peers.peer_pb2 import Newcomer
 from coord.server.snapshot.backup_file import COMPACTIONS, COPIED, BackupRefused, check_records, open_backup
-from coord.server.storage import bbolt
-from coord.server.storage.backend import Bucket
+from coord.server.storage.backend import Bucket, Pair
+from coord.server.storage.data_dir import FORCED_NAME, LOCK_NAME
+from coord.server.storage.files import Files, RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
+
+REVISION_BUMP: Final = 10**9
+"""The least that is added to the snapshot's revision. Clients have seen revisions that the snapshot lacks."""
 
 _FLUSH_BYTES: Final = 16 << 20
 
+_NOT_DATA: Final = {"member", LOCK_NAME, "fixtures", FORCED_NAME, "lost+found"}
+"""What a directory may contain and still be empty, if it has no log. A server that waited for peers leaves these."""
 
-def restore(path: Path, config: ServerConfig, *, check_hash: bool = True, bump_revision: int = 0) -> None:
-    """Restore a snapshot into the data directory of an initial member of a new cluster.
+
+def restore(
+    path: Path, config: ServerConfig, *, check_hash: bool = True, bump_revision: int = 0, files: Files | None = None
+) -> None:
+    """Restore a snapshot into an empty data directory.
 
     Args:
         path: The path to the snapshot file.
-        config: Specifies the directory, this member and the members of the new cluster.
+        config: Specifies the directory.
         check_hash: See `open_backup`.
-        bump_revision: Increase the revision by this amount and compact all earlier revisions. Without this, clients
-            that have seen revisions newer than the snapshot would miss changes.
+        bump_revision: Add at least this much to the revision, if it exceeds `REVISION_BUMP`.
+        files: Replaces the real disk.
 
     Raises:
         BackupRefused: If the directory is not empty or the snapshot is corrupt. Nothing is written in that case.
-        ConfigError: If the member list is invalid.
-        BootRefused, OSError: If the directory cannot be written.
+        BootRefused, OSError: If the directory is in use or cannot be written.
     """
     directory = Path(config.directory)
-    if directory.exists() and any(directory.iterdir()):
-        raise BackupRefused(f'data-dir "{directory}" not empty or could not be read')
-    if config.wal_dir and Path(config.wal_dir).exists():
-        raise BackupRefused(f'wal-dir "{config.wal_dir}" exists')
-    config.validate()
+    if config.started_before or (directory.exists() and {each.name for each in directory.iterdir()} - _NOT_DATA):
+        raise _not_empty(config)
     with open_backup(path, check_hash=check_hash) as database:
         check_records(database)
-        create_with_data(config, lambda backend: _copy(database, backend, bump_revision))
+        create_restored(
+            config, files or RealFiles(), lambda bucket: database.scan(bucket.value.encode()), bump_revision
+        )
 
 
-def _copy(database: bbolt.Database, backend: LmdbBackend, bump_revision: int) -> None:
-    revision = 0
-    for bucket in COPIED:
-        for key, value in database.scan(bucket.value.encode()):
+def create_restored(
+    config: ServerConfig, files: Files, scan: Callable[[Bucket], Iterable[Pair]], bump: int = 0, *, alone: bool = False
+) -> None:
+    """Fill an empty data directory with the records that `scan` yields. For `alone`, see `Newcomer`.
+
+    Raises:
+        BackupRefused: If the directory is not empty.
+        BootRefused, OSError: If it is in use or cannot be written.
+    """
+    with open_database(config, files) as (directory, backend):
+        if backend.applied[0] or Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b"").digest:
+            raise _not_empty(config)
+        files.remove_database(directory.incoming)  # left by an interrupted restore
+        files.mkdir(directory.incoming)
+        files.sync_directory(directory.member)
+        with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
+            digest, revision = _copy(scan, incoming)
+            # It has no ID until its first start, so the directory can be copied to other machines.
+            newcomer = Newcomer(digest=digest, min_revision=revision + max(bump, REVISION_BUMP), alone=alone)
+            store_newcomer(incoming, newcomer)
+        # Done last, or a server could start with the partial data left by an interrupted restore.
+        backend.reopen(files, directory.db, directory.incoming)
+        files.remove_database(directory.incoming)
+
+
+def _not_empty(config: ServerConfig) -> BackupRefused:
+    also = f' or wal-dir "{config.wal_dir}"' if config.wal_dir else ""
+    return BackupRefused(f'data-dir "{config.directory}"{also} not empty; stop the member and move its data aside')
+
+
+def _copy(scan: Callable[[Bucket], Iterable[Pair]], backend: LmdbBackend) -> tuple[bytes, int]:
+    """Copy the records, and return their digest and revision. Alarms are dropped: they belong to the old members."""
+    digest, revision = sha256(), 1
+    for bucket in (*(each for each in COPIED if each is not Bucket.ALARM), Bucket.META):
+        for key, value in scan(bucket):
+            if bucket is Bucket.META and key not in COMPACTIONS:
+                continue
             backend.put(bucket, key, value)
+            digest.update(b"%b %d %d %b%b" % (bucket.value.encode(), len(key), len(value), key, value))
             if backend.pending_bytes > _FLUSH_BYTES:
                 backend.seal(0, 0)
                 backend.flush()
-            if bucket is Bucket.KEY:
-                revision = main_revision(key)
-    for name, value in database.scan(b"meta"):
-        if name in COMPACTIONS:
-            backend.put(Bucket.META, name, value)
-            revision = max(revision, main_revision(value))
-    if bump_revision:
-        backend.put(Bucket.META, SCHEDULED_COMPACTION, revision_key(revision + bump_revision, 0))
+            if bucket in (Bucket.KEY, Bucket.META):
+                revision = max(revision, main_revision(key if bucket is Bucket.KEY else value))
+    return digest.digest(), revision

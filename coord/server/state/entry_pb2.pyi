@@ -88,22 +88,28 @@ class MemberAttributes(_message.Message):
     def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MembershipChange(_message.Message):
-    __slots__ = ("kind", "member")
+    __slots__ = ("kind", "member", "replaced")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ADD: _ClassVar[MembershipChange.Kind]
         REMOVE: _ClassVar[MembershipChange.Kind]
         UPDATE: _ClassVar[MembershipChange.Kind]
         PROMOTE: _ClassVar[MembershipChange.Kind]
+        JOIN: _ClassVar[MembershipChange.Kind]
+        REPLACE: _ClassVar[MembershipChange.Kind]
     ADD: MembershipChange.Kind
     REMOVE: MembershipChange.Kind
     UPDATE: MembershipChange.Kind
     PROMOTE: MembershipChange.Kind
+    JOIN: MembershipChange.Kind
+    REPLACE: MembershipChange.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_FIELD_NUMBER: _ClassVar[int]
     kind: MembershipChange.Kind
     member: _rpc_pb2.Member
-    def __init__(self, kind: _Optional[_Union[MembershipChange.Kind, str]] = ..., member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ...) -> None: ...
+    replaced: int
+    def __init__(self, kind: _Optional[_Union[MembershipChange.Kind, str]] = ..., member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., replaced: _Optional[int] = ...) -> None: ...
 
 class V2Command(_message.Message):
     __slots__ = ("action", "time", "key", "value", "dir", "expiration", "prev_value", "prev_index", "recursive", "refresh", "in_order")

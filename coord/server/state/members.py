@@ -7,6 +7,7 @@ divergent log.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import Final
 
 from coord._wire import rpc_pb2 as pb
@@ -16,7 +17,14 @@ from coord.server.raft.consensus import ConfState
 from coord.server.state.entry_pb2 import MemberAttributes, MembershipChange
 from coord.server.storage.backend import Backend, Bucket
 
+FOUNDING: Final = b"founding"
+"""Key in the CLUSTER bucket; see `coord.server.member.founding`."""
+
 _REMOVED: Final = b"removed/"
+_CATCHING_UP: Final = b"catchingUp/"
+
+_REMOVED_URL: Final = b"coordRemovedUrl/"
+"""In the META bucket, where older versions ignore it. So removing a member needs no new data version."""
 
 
 class Members:
@@ -61,11 +69,18 @@ class Members:
         member = change.member
         if change.kind == MembershipChange.ADD:
             self._add(member)
+        elif change.kind == MembershipChange.JOIN:
+            self._add(member)
+            self._backend.put(Bucket.CLUSTER, _catching_up_key(member.ID), b"")
+        elif change.kind == MembershipChange.REPLACE:
+            self._replace(change.replaced, member)
         else:
             if (known := self._members.get(member.ID)) is None:
                 raise Refused(statuses.MEMBER_NOT_FOUND)
             if change.kind == MembershipChange.REMOVE:
                 self._remove(member.ID)
+                for url in known.peerURLs:
+                    self._backend.put(Bucket.META, _removed_url_key(url), b"")
             elif change.kind == MembershipChange.UPDATE:
                 self._check_urls(member)
                 known.peerURLs[:] = member.peerURLs
@@ -75,13 +90,29 @@ class Members:
             else:
                 known.isLearner = False
                 self._put(known)
+                self._backend.delete(Bucket.CLUSTER, _catching_up_key(member.ID))
         return self.list()
 
     def _add(self, member: pb.Member) -> None:
-        if member.ID in self._removed or member.ID in self._members:
-            raise Refused(statuses.MEMBER_EXISTS)
+        self._check_id(member.ID)
         self._check_urls(member)
         self.put(member)
+        for url in member.peerURLs:
+            self._backend.delete(Bucket.META, _removed_url_key(url))
+
+    def _replace(self, old_id: int, member: pb.Member) -> None:
+        if (old := self._members.get(old_id)) is None:
+            raise Refused(statuses.MEMBER_NOT_FOUND)
+        self._check_id(member.ID)
+        becomes_voter = not old.isLearner or self.is_catching_up(old_id)
+        self._remove(old_id)
+        self.put(pb.Member(ID=member.ID, name=member.name, peerURLs=old.peerURLs, isLearner=True))
+        if becomes_voter:
+            self._backend.put(Bucket.CLUSTER, _catching_up_key(member.ID), b"")
+
+    def _check_id(self, member_id: int) -> None:
+        if member_id in self._removed or member_id in self._members:
+            raise Refused(statuses.MEMBER_EXISTS)
 
     def _remove(self, member_id: int) -> None:
         # Checking before proposing is not enough, because two removals can be proposed concurrently.
@@ -91,6 +122,7 @@ class Members:
         self._removed.add(member_id)
         self._backend.delete(Bucket.MEMBERS, _member_key(member_id))
         self._backend.put(Bucket.MEMBERS, _REMOVED + _member_key(member_id), b"")
+        self._backend.delete(Bucket.CLUSTER, _catching_up_key(member_id))
 
     def _check_urls(self, member: pb.Member) -> None:
         taken = {url for each in self._members.values() if each.ID != member.ID for url in each.peerURLs}
@@ -100,6 +132,19 @@ class Members:
     def is_removed(self, member_id: int) -> bool:
         """Return whether the member with this ID has been removed."""
         return member_id in self._removed
+
+    def is_removed_url(self, url: str) -> bool:
+        """Return whether an operator removed the member at this peer URL, and has not added one there since."""
+        return self._backend.get(Bucket.META, _removed_url_key(url)) is not None
+
+    def is_catching_up(self, member_id: int) -> bool:
+        """Return whether the member is a learner that the leader promotes as soon as it has caught up."""
+        return self.is_learner(member_id) and self._backend.get(Bucket.CLUSTER, _catching_up_key(member_id)) is not None
+
+    @property
+    def founding(self) -> bytes:
+        """The encoded founding record; empty if the cluster is older than data version 3."""
+        return self._backend.get(Bucket.CLUSTER, FOUNDING) or b""
 
     def is_learner(self, member_id: int) -> bool:
         """Return whether the member is a learner."""
@@ -120,6 +165,14 @@ class Members:
 
 def _member_key(member_id: int) -> bytes:
     return member_id.to_bytes(8, "big")
+
+
+def _catching_up_key(member_id: int) -> bytes:
+    return _CATCHING_UP + _member_key(member_id)
+
+
+def _removed_url_key(url: str) -> bytes:
+    return _REMOVED_URL + sha256(url.encode()).digest()  # a URL may be too long for a key
 
 
 def decode_members(pairs: Iterable[tuple[bytes, bytes]]) -> list[pb.Member]:

@@ -33,6 +33,7 @@ class Bucket(enum.Enum):
     AUTH_USERS = "authUsers"
     AUTH_ROLES = "authRoles"
     V2 = "v2"  # nodes and recent events of the v2 API
+    CLUSTER = "coordCluster"  # the founding record, and the learners that the leader must promote
 
     # Every read looks up its bucket in a dict, and `Enum.__hash__` is a Python function that is as slow as the read
     # itself.
@@ -86,11 +87,11 @@ class Backend(Protocol):
     def size_in_use(self) -> int: ...
 
 
-FORMAT = 2
+FORMAT = 3
 """The latest format version, numbered like `version.DATA_VERSION`."""
 
-BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2}
-"""The format required once these buckets have records. Older servers would ignore them and bypass authentication."""
+BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2, Bucket.CLUSTER: 3}
+"""The format required once these buckets have records. Older servers would silently ignore them."""
 
 APPLIED_INDEX = b"consistent_index"
 APPLIED_TERM = b"term"

@@ -8,6 +8,8 @@ from coord.server.storage.files import FileLock, Files
 
 LOCK_NAME = "data.lock"
 LOG_LOCK_NAME = "wal.lock"
+FORCED_NAME = "force-new-cluster"
+"""This file exists in the data directory if the last start had ``--force-new-cluster``."""
 
 
 class DataDir:

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 from google.protobuf.message import DecodeError
 
 from coord._wire import statuses
-from coord._wire.methods import METHODS, Kind, Method
+from coord._wire.methods import MEMBER_LIST, METHODS, SNAPSHOT, STATUS, Kind, Method
 from coord._wire.statuses import Refused, Status
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Histogram
@@ -97,6 +97,9 @@ class Authorizer(Protocol):
         ...
 
 
+_SERVED_AT_START = (STATUS, MEMBER_LIST, SNAPSHOT)
+"""What an operator needs from a member that was restarted without a quorum."""
+
 _VERSIONS_MAX = 100
 """Maximum number of versions counted separately. Clients may send any string, which must not exhaust memory."""
 
@@ -112,7 +115,8 @@ class Table:
         leaderless: Returns whether the cluster has no leader.
         learner: Returns whether this member is a learner. Learners serve few methods, since they may be far behind.
         slow_seconds: Unary calls that take longer are logged, at a limited rate.
-        serving: False during startup and shutdown, when calls are rejected.
+        serving: False during shutdown, when calls are rejected.
+        starting: True until the member has caught up with its cluster. Until then, it serves few methods.
         out_of_service: True while only the methods that need no leader are served.
         client_versions: Call counts by client version. Clients that send none count as "unknown". A new version counts
             as "other" if it is too long, comes from an anonymous caller, or exceeds the limit on distinct versions.
@@ -133,6 +137,7 @@ class Table:
         self.slow_seconds = slow_seconds
         self.serving = True
         self.out_of_service = False
+        self.starting = False
         self.client_versions: defaultdict[str, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
@@ -154,7 +159,7 @@ class Table:
             metrics.started += 1
             request = decode(row, raw)
             ctx, waiting = Context(call), None
-            unavailable = not self.serving or self.out_of_service
+            unavailable = not self.serving or self.starting or self.out_of_service
             if unavailable or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
                 waiting = self.check(ctx, row, request)
             self._count_version(ctx)
@@ -221,7 +226,8 @@ class Table:
         Raises:
             Refused: The server is stopping, is a learner, has no leader, or the caller lacks the permission.
         """
-        if (not self.serving and not row.always_served) or (self.out_of_service and row.needs_leader):
+        closed = not self.serving or (self.starting and row.method not in _SERVED_AT_START)
+        if (closed and not row.always_served) or (self.out_of_service and row.needs_leader):
             # Unary calls do not get STOPPED, since etcd also returns it for requests that may have been executed. This
             # request was definitely not executed, so after NO_LEADER the client can safely send it to another member.
             # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` also uses, permanently closes a

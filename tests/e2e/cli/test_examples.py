@@ -52,7 +52,7 @@ def test_every_command_has_an_example() -> None:
 @pytest.fixture
 def url(name: str) -> Iterator[str]:
     if name.startswith(NEEDS_PORTS):
-        with make_server("bundled") as process:
+        with make_server("bundled", peers=name.startswith("member")) as process:
             yield process.start().endpoint
     else:
         embedded = EmbeddedServer(None)
@@ -81,6 +81,9 @@ def populate(client: coord.Client, name: str, stack: ExitStack) -> None:
         client.auth.grant_role("shop", "shop")
     if name.startswith("snapshot"):
         client.maintenance.snapshot("backup.db")
+    if name == "recover":
+        with EmbeddedServer("data"):
+            pass
     if name == "auth disable":
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")

@@ -96,20 +96,6 @@ def test_a_member_is_replaced() -> None:
         until(lambda: "was removed" in gone.log(), "a refusal", 30)
 
 
-@pytest.mark.parametrize("state", ["new", "existing"])
-@pytest.mark.slow
-def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
-    """Otherwise it could vote a second time, for a leader that lacks the entries it had acknowledged."""
-    with running_cluster("bundled", flags=FAST) as members:
-        members[2].kill()
-        flags = [*members[2].flags, f"--initial-cluster-state={state}"]
-        with ServerProcess("bundled", flags=flags) as again:
-            again.peer_url, again.endpoint = members[2].peer_url, members[2].endpoint
-            again.start(wait=False)
-            until(lambda: not again.running, "the refused member to stop", 30)
-            assert "was started before; its data directory or log" in again.log()
-
-
 @pytest.mark.slow
 def test_a_joining_member_waits_for_members_that_start_later() -> None:
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
@@ -119,7 +105,7 @@ def test_a_joining_member_waits_for_members_that_start_later() -> None:
         first.kill()
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
         second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
-        until(lambda: "cannot join yet" in second.log(), "it to ask in vain", 30)
+        until(lambda: "no member of a running cluster responds" in second.log(), "it to ask in vain", 30)
         first.start(wait=False)
         until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
 

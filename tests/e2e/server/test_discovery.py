@@ -152,7 +152,8 @@ def test_mistakes_are_reported_and_take_no_place_in_the_cluster(four):
         second.kill()
         check_fails(second, "belongs to a member", flag, "--proxy=on")
         second.lose_data()
-        check_fails(second, "was started before", flag)
+        second.start(flags=[flag], wait=False)
+        until(lambda: "has not admitted this member" in second.log(), "it to wait for a quorum instead of founding")
 
 
 @pytest.mark.parametrize(
@@ -176,7 +177,7 @@ def test_invalid_settings(flags, message):
 @pytest.mark.slow
 def test_the_proxy_follows_the_members_and_remembers_them(four):
     proxy, new, *_ = four
-    with running("bundled", flags=["--strict-reconfig-check=false"]) as old:
+    with running("bundled", flags=["--strict-reconfig-check=false", "--initial-cluster-state=new"]) as old:
         initial = f"--initial-cluster=default={old.peer_url}"
         start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
         assert Call(proxy, "POST", "/v3/maintenance/status", "{}").answer().status == 404

@@ -72,7 +72,11 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
 
 @pytest.mark.real_etcd
 def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
-    with ServerProcess("bundled") as first, ServerProcess("bundled") as second, ServerProcess("bundled") as third:
+    with (
+        ServerProcess("bundled", peers=True) as first,
+        ServerProcess("bundled") as second,
+        ServerProcess("bundled") as third,
+    ):
         members = [first, second, third]
         endpoints = ",".join(member.endpoint for member in members)
         first.start(flags=[*FAST, "--name=first"])
@@ -104,7 +108,7 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
 
 
 def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() -> None:
-    with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
+    with ServerProcess("bundled", peers=True) as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=first"])
         member = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
         with Client(first.endpoint, timeout=10) as client:
@@ -124,7 +128,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
         second.kill()
         with coord(*member, "remove", f"{members[0].id:x}") as refused:
             assert refused.end() == 1
-            assert "restart a remaining one with --force-new-cluster" in refused.text
+            assert "coord recover" in refused.text
 
 
 def test_a_server_that_others_cannot_reach_takes_in_nobody() -> None:

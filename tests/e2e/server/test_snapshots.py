@@ -1,4 +1,4 @@
-"""Snapshots round-trip between coord and etcd with all revisions, leases and users.
+"""Snapshots round-trip between coord and etcd with all keys, leases and users.
 
 SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back -s      # with more keys
 """
@@ -14,7 +14,7 @@ import pytest
 
 import coord
 from coord._wire import methods, rpc_pb2
-from coord.errors import Compacted, PermissionDenied
+from coord.errors import PermissionDenied
 from tests.conftest import make_server
 from tests.support import golang
 from tests.support.raw_calls import raw_call
@@ -67,14 +67,16 @@ def facts(server: ServerProcess) -> tuple[object, ...]:
         revision, found = client.status().header.revision, client.maintenance.hash_kv()
         leases = [client.lease.time_to_live(lease, keys=True) for lease in sorted(client.lease.list())]
         users = {name: client.auth.user_roles(name) for name in client.auth.users()}
+        keys = [(item.key, item.value, item.mod_revision) for item in client.range("k/", prefix=True).items]
         roles = {name: client.auth.permissions(name) for name in client.auth.roles()}
     with login(server, "user0") as client:
-        assert client.range("k/00000", revision=revision - 1).items[0].text == "x" * 100
+        if found.compact_revision < revision:
+            assert client.range("k/00000", revision=revision - 1).items[0].text == "x" * 100
         with pytest.raises(PermissionDenied):
             client.get("large")
     print(f"{server.kind}: revision {revision}, HashKV {found.hash}, {len(leases)} leases, {len(users)} users")
     attached = [(lease.id, lease.granted, sorted(lease.keys)) for lease in leases]
-    return revision, found.hash, found.compact_revision, attached, users, roles
+    return revision, found.hash, found.compact_revision, keys, attached, users, roles
 
 
 def login(server: ServerProcess, user: str) -> coord.Client:
@@ -100,9 +102,10 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
 
     run(*COORD, "snapshot", "restore", tmp_path / "2", "--data-dir", tmp_path / "coord")
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
-        assert facts(server.start()) == expected
+        revision, _, compacted, *data = facts(server.start())
+        assert data == list(expected[3:])
         with login(server, "user0") as client:
-            assert client.put("k/00000", "newer").revision - 1 == expected[0]
+            assert client.put("k/00000", "newer").revision - 1 == revision == compacted
 
 
 def test_etcd_restores_alarms(tmp_path: Path) -> None:
@@ -113,34 +116,3 @@ def test_etcd_restores_alarms(tmp_path: Path) -> None:
     with make_server("etcd37", data_dir=tmp_path / "etcd") as server:
         listed = run(go("etcdctl"), "--endpoints", server.start().endpoint, "alarm", "list")
     assert listed.split() == ["memberID:7", "alarm:NOSPACE"]
-
-
-def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:
-    """Its revisions are higher than any that clients may have seen since the snapshot."""
-    file = tmp_path / "snapshot"
-    with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
-        revision = client.put("k", "v").revision
-        client.maintenance.snapshot(file)
-    members = [make_server("bundled") for _ in range(3)]
-    cluster = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
-    try:
-        for number, member in enumerate(members):
-            own = (f"--name=m{number}", "--data-dir", member.data_dir, "--initial-advertise-peer-urls", member.peer_url)
-            common = (f"--initial-cluster={cluster}", "--bump-revision=1000", "--mark-compacted")
-            run(*COORD, "snapshot", "restore", file, *own, *common)
-            member.start(flags=[f"--name=m{number}"], wait=False)
-        for member in members:
-            member.wait_ready()
-        with coord.connect([member.endpoint for member in members], timeout=20) as client:
-            assert client.put("other", "v").revision == revision + 1001
-            assert len(client.members()) == 3
-            with pytest.raises(Compacted):
-                client.get("k", revision=revision)
-            for member in members:
-                with coord.connect(member.endpoint) as one:
-                    item = one.get("k", serializable=True)
-                    assert item is not None
-                    assert (item.text, item.mod_revision) == ("v", revision)
-    finally:
-        for member in members:
-            member.close()

@@ -86,7 +86,12 @@ def test_new_kinds_of_entries_wait_for_the_last_member(tmp_path: Path) -> None:
 
 def test_a_member_with_the_old_protocol_is_refused_with_a_reason(tmp_path: Path) -> None:
     extract(WITH_OLD_PROTOCOL, tmp_path)
-    with cluster_of(tmp_path, ROOT) as members:
+    with cluster_of(tmp_path, tmp_path) as members:
+        for member in members:
+            member.wait_ready()
+        members[1].stop()
+        members[1].env = {"PYTHONPATH": str(ROOT)}
+        members[1].start(wait=False)
         until(lambda: "cannot form a cluster" in members[1].log_tail(), "the refusal", 60)
         until(lambda: "or run an older coord" in members[1].log_tail(), "the failure to connect", 60)
         assert all(member.running for member in members)

@@ -222,9 +222,8 @@ def test_keys_and_events_survive_a_crash_a_restore_and_reach_a_new_member(alone,
     alone.stop()
     alone.lose_data()
     initial = f"--initial-cluster=default={alone.peer_url}"
-    own = (f"--data-dir={alone.data_dir}", f"--initial-advertise-peer-urls={alone.peer_url}")
-    run_coord("snapshot", "restore", tmp_path / "saved", initial, *own)
-    assert state(alone.start()) == before
+    run_coord("snapshot", "restore", tmp_path / "saved", f"--data-dir={alone.data_dir}")
+    assert state(alone.start(flags=[initial])) == before
     with ServerProcess("bundled") as new:
         added = Call(alone, "POST", "/v2/members", json.dumps({"peerURLs": [new.peer_url]}), JSON).answer()
         new.start(flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])

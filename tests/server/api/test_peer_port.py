@@ -19,14 +19,18 @@ import pytest
 
 from coord._wire.rpc_pb2 import Member, PutRequest
 from coord.server import server as server_module
+from coord.server.boot import open_member
 from coord.server.config import flags
 from coord.server.member import commands
+from coord.server.member.founding import Membership
 from coord.server.peers import connections
 from coord.server.peers.codec import decode_message, encode_message
 from coord.server.peers.connections import frame
 from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.peer_pb2 import Founding, MembersResponse, Newcomer
 from coord.server.peers.peer_pb2 import Message as Wire
 from coord.server.peers.protocol import (
+    ADMIT,
     CLUSTER_KEY,
     HASH,
     LEASE_RENEW,
@@ -122,7 +126,11 @@ async def target(directory: Path, *, alone: bool, more: Sequence[str] = ()) -> A
             *(f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")),
             f"--initial-cluster=default={url}" + ("" if alone else f",other=http://127.0.0.1:{other.number}"),
         ]
-        server = Server(flags.build(flags.split([*words, *more])[0]))
+        config = flags.build(flags.split([*words, *more])[0])
+        members = [Member(ID=number, peerURLs=urls) for number, urls in enumerate(config.members().values(), 101)]
+        membership = Membership(MemberIdentity(9, 101), members, Founding(members=members), has_state=True)
+        await open_member(config, asyncio.get_running_loop(), membership=membership).stop()  # founds the cluster
+        server = Server(config)
         starting = asyncio.ensure_future(server.start())
         try:
             await (starting if alone else until(lambda: server._peers))
@@ -280,9 +288,31 @@ def test_an_open_peer_port_is_reported(
     asyncio.run(check())
 
 
+def test_a_member_is_replaced_only_by_the_directory_at_its_recorded_url(tmp_path: Path) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=True) as it:
+            lost = Member(ID=5, name="lost", peerURLs=["http://127.0.0.1:1"], isLearner=True)
+            await it.member.replica.propose_change(MembershipChange(member=lost))
+            admit = it.channel.unary_unary(ADMIT.path)
+            request = Newcomer(member=Member(ID=6, peerURLs=[*lost.peerURLs, "http://127.0.0.1:2"]))
+            at_url = MembersResponse(newcomer=Newcomer(member=Member(ID=7)))
+            with patch.object(it.member.network.dialer, "call", return_value=at_url) as call:
+                with pytest.raises(grpc.aio.AioRpcError, match="the membership has changed"):
+                    await admit(request.SerializeToString())
+                request.lost.append(5)
+                with pytest.raises(grpc.aio.AioRpcError, match="the leader cannot reach it"):
+                    await admit(request.SerializeToString())
+                at_url.newcomer.member.ID = 6
+                await admit(request.SerializeToString())
+            assert {each.args[0] for each in call.call_args_list} == set(lost.peerURLs)
+            assert [each.ID for each in it.member.state.members.list()] == [6, it.id]
+
+    asyncio.run(check())
+
+
 # --- Fuzzing
 
-METHODS = [STATE, HASH, PROMOTE, LEASE_RENEW, LEASE_TIME_TO_LIVE, MEMBERS]
+METHODS = [STATE, HASH, PROMOTE, LEASE_RENEW, LEASE_TIME_TO_LIVE, MEMBERS, ADMIT]
 TEXTS = [
     "",
     "0",

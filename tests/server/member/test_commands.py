@@ -24,7 +24,7 @@ def test_an_entry_is_what_protobuf_would_encode(kind: str) -> None:
 
 
 def test_an_entry_of_a_newer_version_is_refused() -> None:
-    data = Envelope(version=commands.VERSION + 1, put=PutRequest(key=b"k")).SerializeToString()
+    data = Envelope(version=commands.MAX_VERSION + 1, put=PutRequest(key=b"k")).SerializeToString()
     with pytest.raises(commands.UnreadableEntry, match="newer version"):
         commands.decode(data)
 

@@ -13,7 +13,6 @@ import pytest
 
 from coord._wire.rpc_pb2 import Member
 from coord._wire.statuses import LEARNER_NOT_READY, NOT_ENOUGH_STARTED, TOO_MANY_LEARNERS, UNHEALTHY, Refused, Status
-from coord.server.member.force_new_cluster import remove_other_members
 from coord.server.member.reconfiguration import Reconfiguration
 from coord.server.runtime.pending import Pending
 from coord.server.state.entry_pb2 import MembershipChange
@@ -106,9 +105,13 @@ def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
     assert [each.ID for each in members.list()] == [2, 3]
 
 
-def test_a_learner_that_becomes_the_only_member_is_promoted() -> None:
-    state = Machine().sm
-    for number in (1, 2):
-        state.members.put(Member(ID=number, isLearner=number == 2))
-    remove_other_members(state, 2)
-    assert [(each.ID, each.isLearner) for each in state.members.list()] == [(2, False)]
+@pytest.mark.parametrize(("role", "promoted"), [("voter", True), ("learner", False), ("catching up", True)])
+def test_a_replacement_inherits_the_role_and_the_urls(role: str, promoted: bool) -> None:
+    members = Machine().sm.members
+    members.put(Member(ID=1))
+    kind = MembershipChange.JOIN if role == "catching up" else MembershipChange.ADD
+    members.change(MembershipChange(kind=kind, member=Member(ID=2, peerURLs=["b"], isLearner=role != "voter")))
+    members.change(MembershipChange(kind=MembershipChange.REPLACE, member=Member(ID=3, peerURLs=["x"]), replaced=2))
+    members.load()
+    assert members.list()[1:] == [Member(ID=3, peerURLs=["b"], isLearner=True)]
+    assert (members.is_removed(2), members.is_removed_url("b"), members.is_catching_up(3)) == (True, False, promoted)

@@ -14,8 +14,10 @@ from coord.server.config.server_config import ServerConfig
 from coord.server.member import version_guard
 from coord.server.member.commands import KIND_VERSIONS
 from coord.server.peers.protocol import Introduction
-from coord.server.state.entry_pb2 import Envelope
-from coord.server.storage.backend import FORMAT
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
+from coord.server.state.members import FOUNDING
+from coord.server.storage.backend import FORMAT, Bucket
+from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.server.version import DATA_VERSION
 from tests.server.snapshot.test_interrupted_transfers import added, run
 
@@ -33,6 +35,10 @@ def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: 
 
     async def check() -> None:
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
+        member.backend.delete(Bucket.CLUSTER, FOUNDING)  # as if the first version had founded the cluster
+        member.replica.seal()
+        assert isinstance(member.backend, LmdbBackend)
+        member.backend.flush()
         await member.start()
         replica, senders = member.replica, member.network.senders
         await replica.propose_change(added(LEARNER))
@@ -40,6 +46,8 @@ def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: 
             patch.setattr(version_guard, "CONNECT_SECONDS", 0.0)
             with pytest.raises(Refused, match="member 9 has not published its version"):
                 await replica.propose(role_add=role)
+            with pytest.raises(Refused, match="needs data version 3"):
+                await replica.propose_change(MembershipChange(kind="JOIN", member={"ID": 10, "isLearner": True}))
 
         waiting = replica.propose(role_add=role)
         with senders.connected(Introduction(LEARNER, DATA_VERSION, ())):

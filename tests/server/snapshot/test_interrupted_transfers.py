@@ -29,6 +29,7 @@ from coord.server.storage.backend import Bucket
 from coord.server.storage.errors import BackendFull, StorageError
 from coord.server.storage.flush import FULL, FlushJob
 from coord.server.transport.handler_table import Context
+from coord.server.version import DATA_VERSION
 
 BEHIND = 9
 """ID of the member that fetches the state."""
@@ -155,6 +156,7 @@ def test_the_state_for_a_new_learner_contains_the_learner(tmp_path: Path) -> Non
         assert member._disk is not None
         member._disk.flusher._timer.stop()  # only the request for the state can cause a flush
         await member.replica.propose_change(added(BEHIND))
+        member.network.senders._versions[BEHIND] = DATA_VERSION
         with await member.database_reader(BEHIND) as reader:
             stored = {each.ID: each.isLearner for each in decode_members(reader.scan(Bucket.MEMBERS))}
         assert stored == {member.identity.member_id: False, BEHIND: True}
@@ -172,6 +174,7 @@ def test_a_full_disk_has_no_state_for_new_members(tmp_path: Path, monkeypatch: p
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
         await member.start()
         await member.replica.propose_change(added(BEHIND))
+        member.network.senders._versions[BEHIND] = DATA_VERSION
         (await member.database_reader(BEHIND)).close()
         with monkeypatch.context() as patch:
             patch.setattr(FlushJob, "run", no_room)

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+from coord.server.member import founding
+from coord.server.member.first_start import FirstStart
 from coord.server.member.log_writer import WalWriter
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.runtime.steps import finish
 from coord.server.state.machine import StateMachine
+from tests.simulation.members.machine import EPOCH
 
 
 class Defect(NamedTuple):
@@ -33,7 +36,25 @@ def _revoke_in_one_step(state: StateMachine, request: Any) -> Any:
     return finish(state._commit_steps(state.writer.revoke(request.ID)))
 
 
+def _found_without_agreeing(start: FirstStart, others: dict[str, Any], real: Any = FirstStart._found) -> Any:
+    """Believe that the others are still empty."""
+    if None in others.values():
+        return real(start, others)
+    founders = sorted((start.own, *others.values()), key=lambda each: each.member.ID)
+    return founding.founded(start.own, founding._record(founders, EPOCH))
+
+
+async def _enter_as_former_self(start: FirstStart, running: dict[str, Any], real: Any = FirstStart._enter) -> Any:
+    for view in running.values():
+        del view.seen[:]
+        for member in view.members:
+            member.name = ""
+    return await real(start, running)
+
+
 DEFECTS: Final = {
+    "unsynced-founding": Defect(FirstStart, "_found", _found_without_agreeing, "two clusters exist"),
+    "former-self": Defect(FirstStart, "_enter", _enter_as_former_self, "InvariantBroken|members differ|were lost"),
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
     "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit"),
     "acknowledgement-before-sync": Defect(

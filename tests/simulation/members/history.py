@@ -53,7 +53,9 @@ class History:
     """The observations of one schedule.
 
     Attributes:
-        revisions: The events of each revision from 2 on, without a gap.
+        base: The revision of the new cluster. It is 1 unless the cluster was restored.
+        revisions: The events of each revision after `base`, without a gap.
+        clusters: The cluster ID on each host's disk.
         newest: The highest revision that any client has seen.
         written: Puts that were acknowledged.
         refused: Values of puts that were rejected with a guarantee that they had no effect.
@@ -62,7 +64,8 @@ class History:
 
     def __init__(self, world: World) -> None:
         self.revisions: dict[int, list[Event]] = {}
-        self.newest = 1
+        self.base = self.newest = 1
+        self.clusters: dict[str, int] = {}
         self.written: list[Event] = []
         self.refused: set[bytes] = set()
         self.reads: list[tuple[int, bytes, list[Event] | int]] = []
@@ -76,7 +79,14 @@ class History:
     @property
     def watched(self) -> int:
         """The revision up to which all events are known. Only those may be compacted."""
-        return len(self.revisions) + 1
+        return len(self.revisions) + self.base
+
+    def saw_cluster(self, host: str, cluster_id: int, *, serves: bool) -> None:
+        """Check that all disks, and all members that have ever served, belong to one cluster."""
+        self.clusters[host] = cluster_id
+        if serves:
+            self.clusters.setdefault("served", cluster_id)
+        require(len(set(self.clusters.values())) == 1, "two clusters exist under one configuration")
 
     def saw_commit(self, index: int) -> None:
         self._commit_times += [self._world.now] * (index + 1 - len(self._commit_times))
@@ -120,7 +130,7 @@ class History:
     def _check_reads(self) -> None:
         """Check that each read matches the state at its revision, so it sees an entry entirely or not at all."""
         state: dict[bytes, Event] = {}
-        applied = 1
+        applied = self.base
         for revision, prefix, result in sorted(self.reads, key=lambda read: read[0]):
             require(revision <= self.watched, f"revision {revision} was read, and is lost")
             while applied < revision:

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import Refused
 from coord.errors import CoordError
 from coord.server.config.server_config import ServerConfig
 from coord.server.local_member import Member
 from coord.server.member.environment import Environment
+from coord.server.mvcc.records import revision_key
 from coord.server.server import Server
+from coord.server.snapshot.restore import create_restored
+from coord.server.storage.backend import Bucket
 from tests.simulation.members import budgets
 from tests.simulation.members.channel import SimulatedDialer
 from tests.simulation.members.disk import Disk, Worker
@@ -24,7 +29,8 @@ from tests.simulation.members.network import Network, NetworkLoop
 
 CLIENT_PORT: Final = 2379
 PEER_PORT: Final = 2380
-_EPOCH: Final = 1_800_000_000
+EPOCH: Final = 1_800_000_000
+RESTORED_KEY: Final = b"\xff\xff"  # outside the ranges that the clients use
 
 
 def peer_url(host: str) -> str:
@@ -45,6 +51,7 @@ class Machine:
 
     Attributes:
         loop: The loop of the server's process, or None while it is down.
+        restored: The data directory was restored from a snapshot.
         removed: The member was removed from the cluster, or is about to be.
     """
 
@@ -54,9 +61,9 @@ class Machine:
         self.host, self._network, self._world, self._history = host, network, network.world, history
         self.disk = Disk(self._world, self.lose_power)
         self.loop: ServerLoop | None = None
-        self.removed = False
+        self.removed = self.restored = False
         self._server: Server | None = None
-        self._config = dataclasses.replace(
+        self.config = dataclasses.replace(
             config,
             name=host,
             data_dir=str(directory / "data"),
@@ -70,6 +77,25 @@ class Machine:
     def member(self) -> Member | None:
         """The member, once it serves clients."""
         return self._server._member if self.loop and self._server and self._server.started else None
+
+    @property
+    def votes(self) -> bool:
+        """Whether the member serves, and knows that it is a voter."""
+        return self.member is not None and not self.member.state.members.is_learner(self.member.identity.member_id)
+
+    def restore(self) -> None:
+        """Restore a snapshot that has one key."""
+        record = KeyValue(key=RESTORED_KEY, value=b"x", create_revision=7, mod_revision=7, version=1)
+        records = {Bucket.KEY: [(revision_key(7, 0), record.SerializeToString())]}
+        create_restored(self.config, self.disk.files, lambda bucket: records.get(bucket, ()))
+        self.restored = True
+
+    def lose_disk(self) -> None:
+        self.lose_power()
+        self._world.note(f"{self.host} loses its disk")
+        shutil.rmtree(self.config.directory, ignore_errors=True)
+        self._history.clusters.pop(self.host, None)
+        self.restored = False
 
     def start(self) -> None:
         if self.loop is not None:
@@ -90,6 +116,10 @@ class Machine:
         loop, self.loop = self.loop, None
         if loop is not None:
             loop.kill()
+        if (server := self._server) is not None:  # the loop only knows the sockets on which it has begun to accept
+            for grpc in filter(None, (*server._waiting_servers, server._grpc, server._peers)):
+                for listening in (each for listener in grpc._listening for each in listener.sockets):
+                    listening.close()
 
     def lose_power(self) -> None:
         self._world.note(f"{self.host} loses power")
@@ -101,14 +131,14 @@ class Machine:
         utilization = self._world.random.random()
         environment = Environment(
             monotonic=loop.time,
-            wall_time=lambda: _EPOCH + loop.time(),
+            wall_time=lambda: EPOCH + loop.time(),
             cpu_time=lambda: loop.time() * utilization,
             random=Random(self._world.random.random()),
             worker=partial(Worker, self.disk),
             files=self.disk.files,
             dialer=SimulatedDialer,
         )
-        self._server = server = Server(self._config, environment=environment)
+        self._server = server = Server(self.config, environment=environment)
         starting, stopping = loop.create_task(server.start()), loop.create_task(server.wait_stopping())
         await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
         if starting.done():
@@ -131,6 +161,8 @@ class Machine:
             self.start()
 
     def _after_turn(self, loop: ServerLoop) -> None:
+        if self.loop is loop and self._server and (opened := self._server._member):
+            self._history.saw_cluster(self.host, opened.identity.cluster_id, serves=self._server.started)
         if (member := self.member) is not None:
             self._history.saw_commit(member.replica.commit)
             budgets.check_turn(member, loop.work)

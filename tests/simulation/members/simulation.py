@@ -8,7 +8,7 @@ import dataclasses
 import logging
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 from unittest import mock
@@ -22,16 +22,19 @@ from coord.server.member.replica import Replica
 from coord.server.runtime import logs
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
-from tests.simulation.members.faults import FAULTS
+from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault, lose_disk_while_founding
 from tests.simulation.members.history import History
 from tests.simulation.members.loop import Violation, World, require
-from tests.simulation.members.machine import Machine, peer_url
+from tests.simulation.members.machine import EPOCH, RESTORED_KEY, Machine, peer_url
 from tests.simulation.members.network import Network, NetworkLoop
 
 FAULT_SECONDS: Final = 1.5
 """Faults begin within this time."""
 
-_DEADLINE_SECONDS: Final = 30.0
+FOUNDING_SECONDS: Final = 0.4
+"""Faults during the founding begin within this time, which is about as long as it takes."""
+
+_DEADLINE_SECONDS: Final = 45.0
 _MEMORY_DIRECTORY: Final = "/dev/shm" if os.path.isdir("/dev/shm") else None
 
 
@@ -104,12 +107,11 @@ class Simulation:
         finally:
             logger.setLevel(level)
 
-    def add_machine(self, host: str, cluster: list[str], state: str) -> Machine:
+    def add_machine(self, host: str, cluster: list[str], **settings: Any) -> Machine:
         members = ",".join(f"{each}={peer_url(each)}" for each in cluster)
-        config = dataclasses.replace(self._config, initial_cluster=members, initial_cluster_state=state)
+        config = dataclasses.replace(self._config, initial_cluster=members, **settings)
         machine = Machine(self.network, self.history, host, self._root, config)
         self.machines.append(machine)
-        machine.start()
         return machine
 
     def members(self) -> list[Machine]:
@@ -120,12 +122,38 @@ class Simulation:
         leaders = [each for each in self.members() if each.member is not None and each.member.replica.is_leader]
         return self.random.choice(leaders or self.members())
 
-    async def _main(self) -> None:
+    async def _found(self) -> None:
+        """Found a cluster, sometimes from a restored snapshot, and sometimes with faults."""
         hosts = [f"127.0.0.{number + 1}" for number in range(self.random.choices((1, 3, 5), (2, 17, 1))[0])]
-        for host in hosts:
-            self.add_machine(host, hosts, "new")
-        while not all(machine.member for machine in self.machines):  # noqa: ASYNC110 - they have no event for this
+        machines = [self.add_machine(host, hosts) for host in hosts]
+        if restored := self.random.random() < 0.25:
+            self.clients.counts["restores"] += 1
+            for machine in self.random.sample(machines, self.random.choice((1, 1, len(machines) // 2 + 1))):
+                machine.restore()
+        for machine in machines:
+            machine.start()
+        if not self.clients.calm and self.random.random() < 0.4:
+            self.clients.counts["disturbed foundings"] += 1
+            await self._disturb_founding()
+        while not all(machine.votes for machine in machines):  # noqa: ASYNC110 - they have no event for this
             await asyncio.sleep(0.05)
+        for member in (machine.member for machine in machines if restored):
+            assert member is not None
+            require(member.state.store.get(RESTORED_KEY) is not None, "the restored data is missing")
+            require(member.state.revision == member.state.compact_revision >= EPOCH * 10**6, "revisions may repeat")
+            self.history.base = self.history.newest = member.state.revision
+
+    async def _disturb_founding(self) -> None:
+        """Inject faults while the founders agree. If one of them is slow, the others' responses are out of date."""
+        slow, within = self.random.choice(self.machines).host, FOUNDING_SECONDS
+        if self.random.random() < 0.6:
+            self.network.delays[slow], within = 0.2, self.random.choice((1, 5)) * FOUNDING_SECONDS
+        faults = (lose_disk_while_founding, *self.random.choices(FOUNDING_FAULTS, k=self.random.randint(0, 2)))
+        await asyncio.gather(*(self._inject((fault,), within) for fault in faults))
+        self.network.delays.pop(slow, None)
+
+    async def _main(self) -> None:
+        await self._found()
         clients, terms = self.clients, self._terms()
         extra = self.random.choice(((clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)))
         for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
@@ -135,7 +163,9 @@ class Simulation:
             tasks.create_task(clients.repeat(clients.register, 0.06, overlapping=True))
             for workload, pause in ((clients.hold_lease, 0.2), (clients.maintain, 0.7), extra):
                 tasks.create_task(clients.repeat(workload, pause))
-            faults = [self._inject() for _ in range(0 if clients.calm else self.random.randint(1, 3))]
+            faults = [
+                self._inject(FAULTS, FAULT_SECONDS) for _ in range(0 if clients.calm else self.random.randint(1, 3))
+            ]
             await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
             clients.stop()
         await self._converge()
@@ -144,9 +174,9 @@ class Simulation:
     def _terms(self) -> set[int]:
         return {each.member.replica.term for each in self.machines if each.member is not None}
 
-    async def _inject(self) -> None:
-        await asyncio.sleep(self.random.uniform(0, FAULT_SECONDS))
-        fault, seconds = self.random.choice(FAULTS), self.random.triangular(0, 1.8, 1.2)
+    async def _inject(self, faults: Sequence[Fault], within: float) -> None:
+        await asyncio.sleep(self.random.uniform(0, within))
+        fault, seconds = self.random.choice(faults), self.random.triangular(0, 1.8, 1.2)
         victim = self.leader() if self.random.random() < 0.4 else self.random.choice(self.members())
         self.world.note(f"{fault.__name__}: {victim.host} for {seconds:.2f} s")
         self.clients.counts["faults"] += 1

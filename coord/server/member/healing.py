@@ -1,0 +1,141 @@
+"""The leader admits empty servers: one that replaces a member that lost its disk, or one that has ``--join``.
+
+Either becomes a learner under the ID of its new directory, so it never votes as its former self. The log entry also
+records that it is to be promoted, which any later leader does once it has caught up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import Member
+from coord._wire.statuses import Refused, Status
+from coord.server.member.network import Network
+from coord.server.member.replica import Replica
+from coord.server.peers.peer_pb2 import MembersRequest, Newcomer
+from coord.server.peers.protocol import MEMBERS
+from coord.server.runtime.logs import logger
+from coord.server.state.entry_pb2 import MembershipChange
+
+_log = logger(__name__)
+
+TURN_SECONDS: Final = 10.0
+"""How long a learner that is catching up delays the next admission. It may have stalled."""
+
+_CALL_SECONDS: Final = 3.0
+_PROMOTE_CHECK_SECONDS: Final = 0.2
+
+
+class Healing:
+    """Admits empty servers and promotes them. Does nothing unless this member is the leader."""
+
+    def __init__(self, replica: Replica, network: Network, *, verified_peers: bool) -> None:
+        """`verified_peers` is True if every caller on the peer port has presented a trusted certificate."""
+        self._replica, self._network, self._members = replica, network, replica.state.members
+        self._verified_peers = verified_peers
+        self._admitting = False
+        self._catching_up_since: dict[int, float] = {}
+
+    async def admit(self, newcomer: Newcomer) -> None:
+        """Make `newcomer` a member, unless it already is one.
+
+        Raises:
+            Refused: With ALREADY_EXISTS if it will never be admitted. After any other status, it should retry.
+        """
+        if not self._replica.is_leader:
+            raise Refused(statuses.NOT_LEADER)
+        if self._admitting:
+            raise _not_yet("another member is being admitted")
+        self._admitting = True
+        try:
+            await self._replica.wait_linearizable()  # the membership is now current, and a quorum is available
+            if self._members.get(newcomer.member.ID) is None:
+                await self._admit(newcomer)
+        finally:
+            self._admitting = False
+
+    async def _admit(self, newcomer: Newcomer) -> None:
+        new = newcomer.member
+        if self._members.is_removed(new.ID):
+            raise _never("this data directory was removed from the cluster or replaced; move it aside")
+        old = next((each for each in self._members.list() if not set(each.peerURLs).isdisjoint(new.peerURLs)), None)
+        if old is None:
+            self._check_join(newcomer)
+        elif old.ID not in newcomer.lost:  # it may have been added just now, for this very server
+            raise _not_yet("the membership has changed")
+        replaced = 0 if old is None else old.ID
+        self._check_turn(replaced)
+        await self._verify(new.ID, new if old is None else old)
+        learner = Member(ID=new.ID, name=new.name, peerURLs=new.peerURLs, isLearner=True)
+        kind = MembershipChange.REPLACE if replaced else MembershipChange.JOIN
+        await self._replica.propose_change(MembershipChange(kind=kind, member=learner, replaced=replaced))
+        if replaced:
+            _log.warning("replaced a member that lost its data", name=new.name, old=f"{replaced:x}", new=f"{new.ID:x}")
+        else:
+            _log.info("added a member that asked to join", name=new.name, member=f"{new.ID:x}")
+
+    def _check_join(self, newcomer: Newcomer) -> None:
+        new = newcomer.member
+        for known in self._members.list():
+            if known.name == new.name:
+                raise _never(
+                    f'the cluster has a member named "{new.name}" at {", ".join(known.peerURLs)}. '
+                    "Use another --name, or that peer URL, or remove that member first"
+                )
+        add = f"coord member add {' '.join(new.peerURLs)}"
+        if any(map(self._members.is_removed_url, new.peerURLs)):
+            raise _not_yet(f"the member at this peer URL was removed. To let it return, run: {add}")
+        if not newcomer.join:
+            raise _not_yet(f"the cluster has no member at this peer URL. Start it with --join, or run: {add}")
+        if self._replica.state.auth.enabled and not self._verified_peers:
+            raise _not_yet(f"with authentication enabled, --join requires peer certificates. As root, run: {add}")
+
+    def _check_turn(self, replaced: int) -> None:
+        now = self._replica.environment.monotonic()
+        self._catching_up_since = {member: self._catching_up_since.get(member, now) for member in self._catching_up()}
+        for member, since in self._catching_up_since.items():
+            if member != replaced and now < since + TURN_SECONDS:
+                raise _not_yet(f"member {member:x} is still catching up")
+
+    async def _verify(self, directory: int, member: Member) -> None:
+        """Check that the empty directory is at `member`'s address. Otherwise, any caller could evict a member."""
+        if self._network.connected(member.ID):
+            raise _not_yet(f"member {member.ID:x} is still running at {', '.join(member.peerURLs)}")
+        for url in member.peerURLs:
+            with suppress(Refused, ValueError):
+                found = (await self._network.dialer.call(url, MEMBERS, MembersRequest(), _CALL_SECONDS)).newcomer
+                if directory and directory == found.member.ID and not found.digest:
+                    return
+        raise _not_yet(f"the leader cannot reach it at {', '.join(member.peerURLs)}")
+
+    def _catching_up(self) -> list[int]:
+        return [each.ID for each in self._members.list() if self._members.is_catching_up(each.ID)]
+
+    async def promote_learners(self) -> None:
+        """Promote the admitted learners as they catch up, until cancelled."""
+        while True:
+            await asyncio.sleep(_PROMOTE_CHECK_SECONDS)
+            for member in self._catching_up() if self._replica.is_leader else ():
+                if self._network.connected(member) and self._network.in_sync(member):
+                    await self._promote(member)
+
+    async def _promote(self, member: int) -> None:
+        try:
+            await self._replica.propose_change(
+                MembershipChange(kind=MembershipChange.PROMOTE, member=Member(ID=member))
+            )
+        except Refused as refused:
+            _log.warning("could not promote a member; retrying", member=f"{member:x}", reason=refused.status.text)
+        else:
+            _log.info("a member has caught up and is now a voter", member=f"{member:x}")
+
+
+def _not_yet(reason: str) -> Refused:
+    return Refused(Status(statuses.UNAVAILABLE, reason))
+
+
+def _never(reason: str) -> Refused:
+    return Refused(Status(statuses.ALREADY_EXISTS, reason))

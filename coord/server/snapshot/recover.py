@@ -1,0 +1,115 @@
+"""``coord recover`` and ``--force-new-cluster``: turn a survivor of a lost quorum into a restored directory.
+
+The whole log is applied, as after an election, because other members may have acknowledged its uncommitted entries.
+(etcd drops them, and so loses the last acknowledged writes.)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from coord._wire.statuses import Refused
+from coord.server.config.server_config import ServerConfig
+from coord.server.member import commands
+from coord.server.member.bootstrap import BootRefused, LogSizes, open_database, prepare_wal_path, recover_log
+from coord.server.peers.identity import MemberIdentity
+from coord.server.raft.consensus import NORMAL
+from coord.server.runtime.logs import logger
+from coord.server.snapshot.restore import create_restored
+from coord.server.state.machine import StateMachine
+from coord.server.storage.backend import Backend
+from coord.server.storage.data_dir import FORCED_NAME
+from coord.server.storage.files import RealFiles
+from coord.server.storage.wal.recovery import Recovered
+
+_log = logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """The end of a member's log. The survivor with the highest term, and then the highest index, has the most data."""
+
+    identity: MemberIdentity
+    term: int
+    index: int
+
+
+def recover(config: ServerConfig, confirm: Callable[[Survivor], None], *, alone: bool = False) -> Path:
+    """Replace a stopped member's data by a restored copy of it. Return the directory that keeps the old files.
+
+    Args:
+        config: Specifies the directory.
+        confirm: Called before the data is changed. It may raise to abort.
+        alone: See `Newcomer`.
+
+    Raises:
+        BootRefused: If the directory has no log or no data, is damaged, or is in use.
+        OSError: If it cannot be written.
+    """
+    if not config.started_before:
+        raise BootRefused(f"there is no log in {config.log_directory}; check --data-dir and --wal-dir")
+    files = RealFiles()
+    with open_database(config, files) as (directory, backend):
+        wal_path = prepare_wal_path(config, directory, files)
+        wal, log = recover_log(files, directory, wal_path, backend, LogSizes().segment)
+        wal.close()
+        if not log.last_index:
+            raise BootRefused("this member has not received the cluster's data; use another one, or a backup")
+        identity = MemberIdentity(log.metadata.cluster_id, log.metadata.member_id)
+        confirm(Survivor(identity, (log.entries[-1] if log.entries else log.mark).term, log.last_index))
+        _apply_log(backend, log)
+        # After a crash between the renames below, `refuse_misplaced_directory` finds this and prevents an empty start.
+        staging = directory.root / "recovered"
+        shutil.rmtree(staging, ignore_errors=True)
+        create_restored(ServerConfig(data_dir=str(staging)), files, backend.scan, alone=alone)
+        backend.close()
+        kept = directory.root / f"member.before-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z"
+        directory.member.rename(kept)
+        if config.wal_dir:
+            for segment in wal_path.glob("*.wal"):
+                shutil.move(segment, kept / "wal")
+            files.sync_directory(wal_path)
+        (staging / "member").rename(directory.member)
+        files.sync_directory(directory.root)
+        shutil.rmtree(staging)
+    return kept
+
+
+def _apply_log(backend: Backend, log: Recovered) -> None:
+    """Apply the entries that the backend lacks. They are never flushed, so the old database stays as it is."""
+    state = StateMachine(backend, cluster_id=0, member_id=0, term=int, now=float)
+    state.restore()
+    for entry in log.entries:
+        if entry.index > backend.applied[0] and entry.kind == NORMAL and entry.data:
+            envelope = commands.decode(entry.data)
+            if envelope.only_in_term in (0, entry.term):
+                with contextlib.suppress(Refused):  # every member rejects it, and it has no effect
+                    state.apply(envelope)
+
+
+@contextlib.contextmanager
+def forcing_new_cluster(config: ServerConfig) -> Iterator[None]:
+    """Handle ``--force-new-cluster`` around opening a member. A flag that was left on must not split the cluster again.
+
+    Raises:
+        BootRefused, OSError: See `recover`.
+    """
+    marker = Path(config.directory, FORCED_NAME)
+    if config.force_new_cluster and config.started_before and not marker.exists():
+        kept = recover(config, lambda _: None, alone=True)
+        _log.warning("this member continues as a new single-member cluster", **{"old-data": str(kept)})
+    elif config.force_new_cluster:
+        why = "the previous start had it too" if config.started_before else "this directory belongs to no cluster"
+        _log.warning(f"ignoring --force-new-cluster because {why}; remove it. For a lost quorum, use `coord recover`")
+    yield
+    if marker.exists() != config.force_new_cluster:
+        if config.force_new_cluster:
+            marker.touch(0o600)
+        else:
+            marker.unlink()
+        RealFiles().sync_directory(marker.parent)

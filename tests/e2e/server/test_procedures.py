@@ -1,0 +1,259 @@
+"""The procedures in docs/operations: replacing, adding and removing members, restoring, and recovering.
+
+The commands are taken from the pages, and the data directory from deploy/. Each machine has its own root directory.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Self
+
+import pytest
+import requests
+
+from coord import Client
+from coord.errors import CallTimeout, Compacted, HistoryLost, Unavailable
+from tests.e2e.server.test_growing import FAST, Keeping
+from tests.support.faulty_cluster import hashes
+from tests.support.servers import ROOT, ServerProcess
+from tests.support.waiting import sooner_or_later, until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
+
+PATIENCE = 60.0
+VOLUME = "/var/lib/coord"
+[DATA_DIR] = {
+    found
+    for name in ("Dockerfile", "systemd/coord.service")
+    for found in re.findall(r"ETCD_DATA_DIR=(\S+)", (ROOT / "deploy" / name).read_text())
+}
+
+
+def documented(page: str, heading: str) -> list[str]:
+    """Return the shell blocks under a heading."""
+    text = (ROOT / "docs/operations" / page).read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return [block.replace("\\\n", "").strip() for block in re.findall(r"```sh\n(.*?)```", text, re.S)]
+
+
+class Machine(ServerProcess):
+    def __init__(self, name: str) -> None:
+        super().__init__("bundled", peers=True, flags=[*FAST, f"--name={name}"])
+        self.name, self.data_dir = name, self.home / DATA_DIR.lstrip("/")
+        self._logged_before = 0
+
+    def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> Self:
+        self._logged_before = len(self.log())
+        return super().start(flags=flags, wait=wait)
+
+    def shell(self, command: str, status: int = 0) -> str:
+        ended = subprocess.run(
+            ["sh", "-c", command.replace(VOLUME, f"{self.home}{VOLUME}")],
+            cwd=self.home,
+            env={"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "COORD_ENDPOINTS": self.endpoint},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert ended.returncode == status, ended
+        return ended.stdout + ended.stderr
+
+    def logs(self, text: str) -> None:
+        """Wait for a message from the current process."""
+        until(lambda: text in self.log()[self._logged_before :], f"{self.name} to log {text!r}", PATIENCE)
+
+    def exits(self, text: str) -> None:
+        self.start(wait=False)
+        until(lambda: not self.running, f"{self.name} to exit", PATIENCE)
+        self.logs(text)
+
+    def connect(self) -> Client:
+        return Client(self.endpoint, timeout=PATIENCE)
+
+
+@pytest.fixture
+def machines() -> Iterator[list[Machine]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(Machine(name)) for name in "abcde"]
+
+
+def start(machines: list[Machine]) -> None:
+    for machine in machines:
+        machine.start(wait=False)
+    for machine in machines:
+        machine.wait_ready(PATIENCE)
+
+
+def configure(founders: list[Machine]) -> None:
+    for machine in founders:
+        machine.flags.append("--initial-cluster=" + ",".join(f"{each.name}={each.peer_url}" for each in founders))
+
+
+@pytest.fixture
+def three(machines: list[Machine]) -> list[Machine]:
+    [command] = documented("cluster.md", "Start a cluster")
+    assert f"--data-dir {DATA_DIR} " in command
+    configure(machines[:3])
+    start(machines[:3])
+    return machines[:3]
+
+
+@contextmanager
+def losing_nothing(machines: list[Machine]) -> Iterator[None]:
+    """Write and hold a lock during the block, then check that every member has it all."""
+    endpoints = ",".join(each.endpoint for each in machines)
+    with Client(endpoints, timeout=PATIENCE) as client, client.lock("held", ttl=15) as held:
+        keeping = Keeping(endpoints)
+        try:
+            yield
+        finally:
+            keeping.stop()
+        held.check()
+        assert [each.learner for each in client.members()] == [False] * len(machines)
+        assert [item.create_revision for item in client.range("held/", prefix=True).items] == [held.fence]
+        kept = {item.key.decode() for item in client.range("kept/", prefix=True).items}
+    assert set() < set(keeping.acknowledged) <= kept
+    assert len(hashes(machines)) == 1
+
+
+def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
+    [move_aside] = documented("cluster.md", "Replace a member")
+    with losing_nothing(three):
+        for machine in three:
+            machine.kill()
+            machine.shell(move_aside)
+            machine.start()
+    last = three[-1]
+    last.stop()
+    last.shell(f"mv {DATA_DIR} {DATA_DIR}.new; mv {DATA_DIR}.old {DATA_DIR}")
+    last.exits("was removed from the cluster")
+
+
+def test_one_member_grows_to_five(machines: list[Machine]) -> None:
+    [command] = documented("cluster.md", "Add a member")
+    assert {"--join", DATA_DIR} < set(shlex.split(command))
+    first, *others = machines
+    first.start()
+    with losing_nothing(machines):
+        for machine in others:
+            machine.flags.append(f"--join={first.peer_url}")
+        start(others)
+        first.logs("add --join to its flags")
+        first.kill()
+        first.lose_data()
+        first.start()  # its flags list only itself, but the others call it
+
+
+def test_who_is_not_admitted(machines: list[Machine]) -> None:
+    first, second, namesake, *_ = machines
+    first.start()
+    second.flags.append(f"--join={first.peer_url}")
+    namesake.flags = [f"--join={first.peer_url}", "--name=a"]
+    namesake.exits('has a member named \\"a\\"')
+    with first.connect() as client, second.start().connect() as other:
+        sooner_or_later(lambda: client.maintenance.remove_member(other.status().header.member_id))
+        until(lambda: not second.running, "the removed member to stop", PATIENCE)
+        second.lose_data()
+        second.start(wait=False).logs("was removed. To let it return")
+        first.shell(f"coord member add {second.peer_url}")
+        second.wait_ready()
+        client.auth.add_user("root", "secret")
+        client.auth.grant_role("root", "root")
+        client.auth.enable()
+    namesake.start(flags=[f"--join={first.peer_url}", "--name=c"], wait=False).logs("requires peer certificates")
+
+
+def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
+    move_aside, restore = documented("backups.md", "Restore a snapshot")
+    first, second, forgotten = three
+    with second.connect() as client:
+        saved = client.put("key", "saved").revision
+        first.shell("coord snapshot save backup.db")
+        client.put("key", "lost")
+        for machine in three:
+            machine.kill()
+        assert "not empty" in first.shell(restore, status=1)
+        for machine in (first, second):
+            machine.shell(move_aside)
+
+        first.start(wait=False).logs("no response from")
+        probes = [requests.get(f"{first.endpoint}/{page}", timeout=PATIENCE) for page in ("livez", "readyz")]
+        assert [each.status_code for each in probes] == [200, 503]
+        assert second.peer_url in probes[1].text
+        first.stop()
+        first.shell(restore)  # the directory holds only its ID
+
+        forgotten.start(wait=False).logs("no leader found yet")
+        first.exits("belongs to the running cluster")
+        forgotten.kill()
+        forgotten.shell(move_aside)
+        began = time.time()
+        start(three)
+        with pytest.raises(HistoryLost):
+            client.get("key")
+        assert client.range("key").items[0].value == b"saved"
+        assert client.put("key", "new").revision > began * 1e6
+        with pytest.raises(Compacted):
+            client.get("key", revision=saved)
+    assert len(hashes(three)) == 1
+
+
+def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]) -> None:
+    machine = machines[0]
+    machine.peers = False
+    machine.start().stop()
+    for wrong in (machine.data_dir.parent, machine.data_dir / "data"):
+        machine.data_dir = wrong
+        machine.exits(f"{wrong} is empty, but")
+
+
+def test_a_survivor_is_recovered(three: list[Machine]) -> None:
+    [recover] = documented("cluster.md", "Recover from quorum loss")
+    survivor = three[0]
+    with survivor.connect() as client:
+        client.put("key", "acknowledged")
+        before = client.status().header
+    for machine in three:
+        machine.kill()
+    for machine in three[1:]:
+        machine.lose_data()
+    survivor.start(wait=False).logs("starting an etcd server")
+    shown = survivor.shell("coord status --command-timeout 60", status=1)
+    assert re.search(rf"{survivor.target} .* none .*coord recover", shown, re.S)
+    with survivor.connect() as client:
+        assert len(client.members(linearizable=False)) == 3
+        with pytest.raises((CallTimeout, Unavailable)):  # it may be far behind
+            client.get("key", serializable=True, timeout=0.2)
+    assert "in use" in survivor.shell(recover, status=1)
+    survivor.kill()
+    assert re.search(r"term \d+, index \d+.*--yes", survivor.shell(recover, status=2), re.S)
+    survivor.shell(f"{recover} --yes")
+    assert list(survivor.data_dir.glob("member.before-*/wal/*.wal"))
+    start(three)
+    with three[1].connect() as client:
+        found = client.range("key")
+    assert found.items[0].value == b"acknowledged"
+    assert found.header.cluster_id != before.cluster_id
+    assert found.header.revision > before.revision + 10**9
+
+
+def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
+    machine = machines[0]
+    machine.peers = False
+    machine.flags.append(f"--wal-dir={machine.home}/wal")
+    plain, clusters = machine.flags, []
+    for number, forced in enumerate((True, True, False, True, True)):
+        with machine.start(flags=[*plain, f"--force-new-cluster={forced}"]).connect() as client:
+            clusters.append(client.put(f"key/{number}", "x").header.cluster_id)
+            assert len(client.range("key/", prefix=True).items) == number + 1
+        machine.kill()
+    assert [clusters.index(each) for each in clusters] == [0, 0, 0, 3, 3]
+    assert "the previous start had it too; remove it. For a lost quorum, use `coord recover`" in machine.log()
