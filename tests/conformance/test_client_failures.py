@@ -134,6 +134,20 @@ def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess
         until(lambda: attempt() == "answered", "calls work again")
 
 
+def test_a_deleted_key_is_noticed_after_a_reconnect(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
+    def is_lost_after_an_outage() -> bool:
+        with frozen(own_server), pytest.raises(CallTimeout):
+            f.do(f.client.get(key(prefix), timeout=0.3))
+        f.do(f.client.get(key(prefix)))
+        return bool(held.lost)
+
+    with any_client(kind, own_server.endpoint, timeout=20) as f:
+        held = f.do(f.client.lock(key(prefix), ttl=3600).acquire())
+        f.do(f.client.delete(held.key))
+        until(is_lost_after_an_outage, "the guard is lost")
+        assert held.cause == "revoked"
+
+
 def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:
     with any_client(kind, dead_port) as f:
         with pytest.raises(Unavailable) as caught:
