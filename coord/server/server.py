@@ -216,7 +216,7 @@ class Server:
                 membership=membership,
                 on_fatal=self.fail,
             )
-            self._backups = Backups(self._member)
+            self._backups = Backups(config, self._member.replica, self._member.open_state)
             self._table = table = self._make_table(self._member)
             http, metrics = self._http_handlers(self._member, self._table, self._backups)
             self._grpc = self._make_grpc(self._table, None if config.listen_client_http_urls else http)

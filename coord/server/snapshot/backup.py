@@ -16,14 +16,16 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
 from coord._system.files import open_private
-from coord.server.local_member import Member
+from coord.server.config.server_config import ServerConfig
 from coord.server.member.bootstrap import warn_if_accessible
+from coord.server.member.replica import Replica
 from coord.server.runtime.logs import logger
 from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.backup_file import check_records, open_backup, tree_parts
@@ -50,13 +52,19 @@ class Backups:
         failures: Number of failed attempts.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(
+        self,
+        config: ServerConfig,
+        replica: Replica,
+        open_state: Callable[[], AbstractAsyncContextManager[DatabaseReader | MemoryBackend]],
+    ) -> None:
         self.failures = 0
-        self._member = member
-        self._config = member.config
-        self._directory = Path(member.config.backup_dir)
+        self._config = config
+        self._replica = replica
+        self._open_state = open_state
+        self._directory = Path(config.backup_dir)
         # Members and clusters may share a directory.
-        self._prefix = f"{member.identity.member_id:x}-{member.identity.cluster_id:x}-"
+        self._prefix = f"{replica.identity.member_id:x}-{replica.identity.cluster_id:x}-"
         self._partial = self._directory / f"{self._prefix}backup.part"
         self._last_success = -math.inf
         self._stopping = threading.Event()
@@ -96,10 +104,10 @@ class Backups:
                 delay = min(interval, _RETRY_SECONDS)
 
     async def _back_up(self) -> None:
-        await self._member.replica.wait_linearizable()  # otherwise stale data would replace the good backups
+        await self._replica.wait_linearizable()  # otherwise stale data would replace the good backups
         path = self._directory / f"{self._prefix}{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z.db"
         try:
-            async with self._member.open_state() as state:
+            async with self._open_state() as state:
                 await run_in_thread(self._write, state)
             await run_in_thread(self._publish, path)
         finally:
@@ -141,7 +149,7 @@ class Backups:
 
     def _prune(self, newest: Path) -> None:
         """Delete the oldest backups. Those of removed members count as this member's, or they would stay forever."""
-        own_id, members = self._member.identity.member_id, self._member.state.members
+        own_id, members = self._replica.identity.member_id, self._replica.state.members
         # `newest` does not sort last by name if the clock was set back.
         older = [
             path for path in self._saved(lambda each: each == own_id or members.is_removed(each)) if path != newest
@@ -152,12 +160,12 @@ class Backups:
     def _saved(self, by: Callable[[int], bool]) -> list[Path]:
         """Return the backups of this cluster whose member ID is accepted by `by`, newest first."""
         names = filter(None, map(_NAME.fullmatch, os.listdir(self._directory)))
-        cluster_id = self._member.identity.cluster_id
+        cluster_id = self._replica.identity.cluster_id
         found = [name for name in names if int(name["cluster"], 16) == cluster_id and by(int(name["member"], 16))]
         return [self._directory / name[0] for name in sorted(found, key=lambda name: name["time"], reverse=True)]
 
     def _newest_time(self) -> float:
-        own = self._saved(lambda each: each == self._member.identity.member_id)
+        own = self._saved(lambda each: each == self._replica.identity.member_id)
         return max((path.stat().st_mtime for path in own), default=-math.inf)
 
     def _shares_disk(self) -> bool:
