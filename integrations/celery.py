@@ -42,6 +42,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._leader: coord.Leadership | None = None
         self._roles: Iterator[Any] | None = None
         self._sent = f"{keys}/sent"
+        self._times: dict[str, str] = {}  # includes the tasks that only other versions of the application know
         super().__init__(app, **options)
 
     def setup_schedule(self) -> None:
@@ -70,7 +71,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if stored is None:
             return False
         self.logger.info("beat: this process leads and sends the periodic tasks")
-        times = json.loads(stored.first.value) if stored.first else {}
+        self._times = times = json.loads(stored.first.value) if stored.first else {}
         for name, entry in self.get_schedule().items():
             if name in times:
                 entry.last_run_at = datetime.fromisoformat(times[name]).astimezone(entry.default_now().tzinfo)
@@ -80,5 +81,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def _record(self, leader: coord.Leadership) -> bool:
         """Record when each task was last sent. Returns False if leadership was lost."""
-        times = json.dumps({name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()})
+        self._times |= {name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()}
+        times = json.dumps(self._times)
         return retry_while_leading(leader, lambda: leader.put(self._sent, times)) is not None

@@ -6,13 +6,12 @@ to register and too late to deregister, so `coord.serving` follows the server's 
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from coord import aio
 from coord._core.callables import is_async
@@ -31,9 +30,6 @@ except ImportError as error:
 logger = logging.getLogger("coord.fastapi")
 F = TypeVar("F", bound=Callable[..., object])
 T = TypeVar("T")
-
-RESTART_SECONDS: Final = 5.0
-"""Delay before a failed `leader_only` function is called again."""
 
 
 class Coord:
@@ -195,7 +191,7 @@ class Coord:
     def leader_only(self, function: F) -> F:
         """Decorator: run the coroutine function in one process of the cluster at a time, until it returns.
 
-        It is cancelled if leadership is lost, and called again after an error.
+        It is cancelled if leadership is lost, and an exception is logged and starts a new campaign.
 
         Raises:
             UsageError: If it is not a coroutine function, or its name is missing or already in use.
@@ -205,12 +201,7 @@ class Coord:
             raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
 
         async def work(leader: aio.Leadership) -> object:
-            while True:
-                try:
-                    return await call()
-                except Exception:
-                    logger.exception("%r failed; restarting it in %s s", name, RESTART_SECONDS)
-                    await asyncio.sleep(RESTART_SECONDS)
+            return await call()
 
         self._jobs[name] = lambda: aio.election(f"leader-only/{name}").leader_only(work).start()
         return function

@@ -30,6 +30,7 @@ from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEve
 from coord._core.signals import exit_on_sigterm
 from coord.errors import (
     CallTimeout,
+    ClosedError,
     Compacted,
     HistoryLost,
     LeadershipLost,
@@ -42,6 +43,7 @@ from coord.errors import (
     WaitTimeout,
 )
 from coord.ops import Delete, Get, Order, Target, Txn
+from coord.recipes._base.backoff import exponential_delay
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.fencing import owns
@@ -554,6 +556,9 @@ class Candidacy(WaitQueue, Generic[L]):
 
 # --- The election
 
+MAX_RESTART_SECONDS: Final = 60.0
+"""The longest delay after a `leader_only` function has failed. If it ran for longer, the backoff starts over."""
+
 
 class LeaderOnly(Protocol[P, R_co]):
     """A function decorated with `AsyncElection.leader_only`."""
@@ -563,14 +568,18 @@ class LeaderOnly(Protocol[P, R_co]):
         ...
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Call `coord.exit_on_sigterm`, then the function, so that leadership is handed over promptly on SIGTERM."""
+        """Call `coord.exit_on_sigterm`, then the function, so that leadership is handed over promptly on SIGTERM.
+
+        Like `start`, this logs an exception from the function and campaigns again.
+        """
         ...
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Background:
         """Run the function in the background, without a timeout, and return a handle that can stop it.
 
         Stopping the handle, closing the client or exiting the process sets ``leader.ended`` and waits for the function
-        to return.
+        to return. If the function raises an `Exception`, it is logged, and the process resigns, waits and campaigns
+        again. The wait doubles from one second to a minute.
         """
         ...
 
@@ -797,7 +806,8 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         The function receives the guard as its first argument (after ``self`` or ``cls``) and must return when
         ``leader.ended`` is set. If leadership ends before the function returns, the call campaigns again and reruns it.
         Unless the election has a timeout, the campaign survives server failures. ``function.start()`` runs the function
-        in the background.
+        in the background, and ``function.run()`` in the foreground. These two also campaign again after an exception,
+        which a direct call raises.
 
         The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
@@ -809,7 +819,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         election_for = self._per_call(function)
         position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
 
-        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[[Backend], Awaitable[R]]:
+        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[..., Awaitable[R]]:
             before, after = args[:position], args[position:]
             election = election_for((*before, None, *after), kwargs)
 
@@ -821,18 +831,21 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
         @wraps(function)
         async def leading(*args: Any, **kwargs: Any) -> R:
-            return await bind(args, kwargs, self._timeout)(self._client._backend)
+            return await bind(args, kwargs, self._timeout)(self._client._backend, restart=False)
+
+        async def keep_leading(*args: Any, **kwargs: Any) -> R:
+            return await bind(args, kwargs, self._timeout)(self._client._backend, restart=True)
 
         def run(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
             exit_on_sigterm()
-            return leading(*args, **kwargs)
+            return keep_leading(*args, **kwargs)
 
         def start(*args: Any, **kwargs: Any) -> Background:
             lead = bind(args, kwargs, None)
 
             @async_as_coroutine
             async def campaign(backend: Backend) -> None:
-                await lead(backend)
+                await lead(backend, restart=True)
 
             handle = self._client._background(campaign, name=f"lead {self.name}")
             handle.outlasts_close = True
@@ -842,13 +855,21 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return wraps(leading)(_LeaderOnlyMethod(leading)) if position else leading
 
     async def _work(
-        self, backend: Backend, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
+        self,
+        backend: Backend,
+        value: bytes,
+        function: Callable[[AsyncLeadership], Awaitable[R]],
+        timeout: Timeout,
+        *,
+        restart: bool,
     ) -> R:
-        """Campaign and call the function until it returns with leadership intact."""
+        """Campaign and call the function until it returns with leadership intact, or raises without `restart`."""
         lead = partial(self._lead, backend, value, timeout)
+        failures = 0
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
             leader = await run_async(campaign)
+            elected_at, delay = backend.now(), 0.0
             lost = True  # in case it is lost before the block is entered
             try:
                 async with leader:
@@ -862,7 +883,11 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                         return result
             except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
-            except (LeadershipLost, NotOwner, *TRANSIENT):
-                if not lost:
-                    raise
-            await run_async(backend.sleep(until=grace_period_end(backend, self._ttl)))
+            except Exception as error:
+                if not (lost and isinstance(error, (LeadershipLost, NotOwner, *TRANSIENT))):
+                    if not restart or (lost and isinstance(error, ClosedError)):
+                        raise
+                    failures = 1 if backend.now() - elected_at > MAX_RESTART_SECONDS else failures + 1
+                    delay = exponential_delay(failures, MAX_RESTART_SECONDS)
+                    logger.exception("the leader of %r failed and will campaign again in %.1f s", self.name, delay)
+            await run_async(backend.sleep(until=max(backend.now() + delay, grace_period_end(backend, self._ttl))))

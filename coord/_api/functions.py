@@ -419,7 +419,7 @@ def every(
     Args:
         every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
             are due at whole multiples of the interval since the epoch, in UTC. A cron expression such as ``"0 3 * *
-            *"`` is also accepted.
+            *"`` is also accepted, as are ``"@hourly"``, ``"@daily"``, ``"@weekly"``, ``"@monthly"`` and ``"@yearly"``.
         name: The name of the job, which must be the same in all processes.
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.

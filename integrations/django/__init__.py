@@ -59,7 +59,7 @@ class LeaderCommand(BaseCommand, ABC):
     ttl: float = 10
 
     def handle(self, *args: Any, **options: Any) -> str | None:
-        """Wait for leadership, then call `handle_leader`. Repeat if leadership is lost."""
+        """Wait for leadership, then call `handle_leader`. Repeat if leadership is lost or it raises."""
         name = self.election or type(self).__module__.replace(".management.commands", "")
         output: str | None = coord.election(name, ttl=self.ttl).leader_only(self.handle_leader).run(*args, **options)
         return output

@@ -18,7 +18,8 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
-from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
+from coord.errors import ClosedError, HistoryLost, LeadershipLost, NotOwner, UsageError
+from coord.recipes._base.backoff import exponential_delay
 from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
@@ -28,6 +29,7 @@ from coord.recipes._base.waiting import acquire_options
 from coord.recipes._blocking._base.contended import Contended
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.election import (
+    MAX_RESTART_SECONDS,
     Candidacy,
     Candidate,
     CandidateValue,
@@ -282,7 +284,8 @@ class Election(Contended[Leadership]):
         The function receives the guard as its first argument (after ``self`` or ``cls``) and must return when
         ``leader.ended`` is set. If leadership ends before the function returns, the call campaigns again and reruns it.
         Unless the election has a timeout, the campaign survives server failures. ``function.start()`` runs the function
-        in the background.
+        in the background, and ``function.run()`` in the foreground. These two also campaign again after an exception,
+        which a direct call raises.
 
         The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
@@ -294,7 +297,7 @@ class Election(Contended[Leadership]):
         election_for = self._per_call(function)
         position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
 
-        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[[Backend], R]:
+        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[..., R]:
             before, after = args[:position], args[position:]
             election = election_for((*before, None, *after), kwargs)
 
@@ -306,18 +309,21 @@ class Election(Contended[Leadership]):
 
         @wraps(function)
         def leading(*args: Any, **kwargs: Any) -> R:
-            return bind(args, kwargs, self._timeout)(self._client._backend)
+            return bind(args, kwargs, self._timeout)(self._client._backend, restart=False)
+
+        def keep_leading(*args: Any, **kwargs: Any) -> R:
+            return bind(args, kwargs, self._timeout)(self._client._backend, restart=True)
 
         def run(*args: Any, **kwargs: Any) -> R:
             exit_on_sigterm()
-            return leading(*args, **kwargs)
+            return keep_leading(*args, **kwargs)
 
         def start(*args: Any, **kwargs: Any) -> Background:
             lead = bind(args, kwargs, None)
 
             @as_coroutine
             def campaign(backend: Backend) -> None:
-                lead(backend)
+                lead(backend, restart=True)
 
             handle = self._client._background(campaign, name=f"lead {self.name}")
             handle.outlasts_close = True
@@ -326,12 +332,22 @@ class Election(Contended[Leadership]):
         vars(leading).update(run=run, start=start)
         return wraps(leading)(_LeaderOnlyMethod(leading)) if position else leading
 
-    def _work(self, backend: Backend, value: bytes, function: Callable[[Leadership], R], timeout: Timeout) -> R:
-        """Campaign and call the function until it returns with leadership intact."""
+    def _work(
+        self,
+        backend: Backend,
+        value: bytes,
+        function: Callable[[Leadership], R],
+        timeout: Timeout,
+        *,
+        restart: bool,
+    ) -> R:
+        """Campaign and call the function until it returns with leadership intact, or raises without `restart`."""
         lead = partial(self._lead, backend, value, timeout)
+        failures = 0
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
             leader = run_blocking(campaign)
+            elected_at, delay = backend.now(), 0.0
             lost = True  # in case it is lost before the block is entered
             try:
                 with leader:
@@ -345,7 +361,11 @@ class Election(Contended[Leadership]):
                         return result
             except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
-            except (LeadershipLost, NotOwner, *TRANSIENT):
-                if not lost:
-                    raise
-            run_blocking(backend.sleep(until=grace_period_end(backend, self._ttl)))
+            except Exception as error:
+                if not (lost and isinstance(error, (LeadershipLost, NotOwner, *TRANSIENT))):
+                    if not restart or (lost and isinstance(error, ClosedError)):
+                        raise
+                    failures = 1 if backend.now() - elected_at > MAX_RESTART_SECONDS else failures + 1
+                    delay = exponential_delay(failures, MAX_RESTART_SECONDS)
+                    logger.exception("the leader of %r failed and will campaign again in %.1f s", self.name, delay)
+            run_blocking(backend.sleep(until=max(backend.now() + delay, grace_period_end(backend, self._ttl))))

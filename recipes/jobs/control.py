@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from coord.ops import Delete, Get, Op, Put, Txn
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes._base.records import PARSE_ERRORS
-from coord.recipes.jobs.every import Cron, EveryKeys, Interval
+from coord.recipes.jobs.every import Cron, EveryKeys, Interval, parse_schedule
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 
 
@@ -122,8 +121,8 @@ class AsyncPeriodicJob(Named):
 
 def describe_schedule(item: KeyValue | None, running_since: float | None) -> tuple[str, float | None, bool]:
     """Return a stored schedule as a string, its next due time, and whether the current run has lasted too long."""
+    fields, _ = (item and parse_schedule(item.value)) or ({}, 0)
     try:
-        fields = json.loads(b"" if item is None else item.value)
         schedule = Cron(**fields) if "expression" in fields else Interval(**fields)
         now = int(time.time() * 1000)
         began = int(running_since * 1000) if running_since and 0 < running_since * 1000 < now else now

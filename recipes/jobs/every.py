@@ -5,11 +5,15 @@ times are Unix times in milliseconds and depend only on the schedule.
 
 A run starts with a fenced transaction that creates ``coord/every/<name>/runs/<due>``, provided that no key exists for
 that or a later time. Each run therefore starts at most once and in order, regardless of clock skew.
+
+``coord/every/<name>/schedule`` holds the leader's schedule and the time since which it applies. Only a run that was due
+after that time counts as missed.
 """
 
 from __future__ import annotations
 
 import functools
+import json
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -39,7 +43,7 @@ from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import all_of, own_range
 from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.records import encode_json
+from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._base.wait_queue import Ownership, PlaceLost, WaitQueue, check_place, election_rules
 from coord.recipes._base.waiting import AcquireOptions
@@ -70,6 +74,18 @@ CONFLICT_PAUSE: Final = 1000
 
 LEADERSHIP_ENDED: Final = (LeaseLost, PlaceLost)
 """Exceptions that `JobRunner.lead` raises when another process has taken over or is about to."""
+
+CRON_ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+_VALID_FORMS: Final = 'use seconds (300), a duration ("5m"), a cron expression ("*/5 * * * *") or an alias ("@daily")'
 
 _LOOKBACK_HOURS: Final = (4, 50, 800, 12_000, 1_000_000)
 """How far back to search for the latest due time of a cron expression, in steps."""
@@ -175,14 +191,14 @@ class Cron(Schedule):
     def __init__(self, expression: str, zone: str | tzinfo = "UTC", grace: int | None = None) -> None:
         self.expression = " ".join(expression.split())
         self.grace = grace
+        # pytz's zones keep their UTC offset in date arithmetic, which would shift runs across a daylight saving change.
+        zone = getattr(zone, "zone", None) or zone
         try:
             self._zone = ZoneInfo(zone) if isinstance(zone, str) else zone
         except (LookupError, ValueError, OSError) as error:
             text = f"unknown time zone {zone!r}; if this machine has no time zone database, install the tzdata package"
             raise UsageError(text) from error
         try:
-            if len(expression.split()) != 5:
-                raise CronSimError("it must have five fields: minute, hour, day of the month, month, day of the week")
             self.after(0)
         except (CronSimError, StopIteration) as error:
             raise UsageError(f"invalid cron expression {expression!r}: {error or 'it is never due'}") from error
@@ -215,16 +231,28 @@ class Cron(Schedule):
 
 
 def _schedule(every: Duration, timezone: str | tzinfo | None, offset: int, grace: int | None) -> Schedule:
-    if isinstance(every, str) and " " in every.strip():
+    if isinstance(every, str):
+        every = CRON_ALIASES.get(every.strip().lower(), every)
+    if isinstance(every, str) and len(every.split()) == 5:
         if offset:
             raise UsageError("offset cannot be combined with a cron expression")
         return Cron(every, "UTC" if timezone is None else timezone, grace)
+    try:
+        period = seconds(every, "every")
+    except UsageError:
+        raise UsageError(f"invalid schedule {every!r}; {_VALID_FORMS}") from None
     if timezone is not None:
         raise UsageError(f"timezone requires a cron expression, got every={every!r}")
-    period = seconds(every, "every")
     if period < MIN_PERIOD:
         raise UsageError(f"the period must be at least {MIN_PERIOD} seconds, got {every!r}")
     return Interval(_milliseconds(period), offset, grace)
+
+
+@none_if_invalid
+def parse_schedule(value: bytes) -> tuple[dict[str, Any], int]:
+    """Return the arguments of a stored schedule and the time since which it applies; None if it is invalid."""
+    arguments = json.loads(value)
+    return arguments, int(arguments.pop("since", 0))
 
 
 def _milliseconds(number: float) -> int:
@@ -275,6 +303,7 @@ class JobRunner(Generic[G]):
         self._keys: Final = EveryKeys(options.name)
         self._runs, self._end = all_of(self._keys.runs)
         self._warned = False
+        self._started = int(wall() * 1000)
 
     async def take(self, by: bytes) -> G:
         """Wait to become the leader.
@@ -293,18 +322,16 @@ class JobRunner(Generic[G]):
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         retrier = Retrier(self._backend, None, guard._session)
-        await retrier.txn(Txn(guard.proof, (Put(self._keys.schedule, encode_json(self._schedule.arguments())),)))
+        since = await self._store_schedule(guard, retrier)
         recent = await self._recent(retrier)
-        # Before the very first run, no run counts as missed.
-        first = self._schedule.current(int(self._wall() * 1000))
         while True:
             control = await retrier.read(Get(*all_of(self._keys.control)))
             flags = {item.key: item for item in control.items}
             request = flags.get(self._keys.requested)
             wall = int(self._wall() * 1000)
-            first = min(first, self._schedule.current(wall))  # The clock may have been years ahead and then corrected.
-            last = recent[0] if recent else first
-            due = self._schedule.next(last, wall)
+            since = min(since, wall)  # The clock may have been years ahead and then corrected.
+            last = recent[0] if recent else 0
+            due = self._schedule.next(max(last, since), wall)
             if request is not None:
                 due = max(wall, last + 1)
             elif self._keys.paused in flags:
@@ -326,6 +353,19 @@ class JobRunner(Generic[G]):
                 continue
             recent = [due, *recent][: self._options.keep]
             await self._finish(guard, await body(guard, run), retrier)
+
+    async def _store_schedule(self, guard: G, retrier: Retrier) -> int:
+        """Store this process's schedule, and return the time since which it applies.
+
+        A changed schedule applies from when this process started the job, not from its election. Otherwise two versions
+        that take turns as the leader would lose every run that is due during a handover.
+        """
+        item = (await retrier.read(Get(self._keys.schedule))).first
+        arguments, since = self._schedule.arguments(), int(self._wall() * 1000)
+        if item is not None and (stored := parse_schedule(item.value)) is not None:
+            since = min(since, stored[1] if stored[0] == arguments else self._started)
+        await retrier.txn(Txn(guard.proof, (Put(self._keys.schedule, encode_json({**arguments, "since": since})),)))
+        return since
 
     async def _sleep(self, guard: G, milliseconds: float, revision: int) -> None:
         """Sleep, but wake up if the job is paused, resumed or triggered after `revision`."""
@@ -396,7 +436,7 @@ class AsyncEvery(Named):
     Args:
         every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
             are due at whole multiples of the interval since the epoch, in UTC. A cron expression such as ``"0 3 * *
-            *"`` is also accepted.
+            *"`` is also accepted, as are ``"@hourly"``, ``"@daily"``, ``"@weekly"``, ``"@monthly"`` and ``"@yearly"``.
         name: The name of the job, which must be the same in all processes.
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.

@@ -41,6 +41,21 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
         assert second.get_schedule()["celery.backend_cleanup"]
 
 
+def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_client) -> None:
+    def lead(*tasks: str) -> Sending:
+        for lease in coord_client.lease.list():
+            coord_client.lease.revoke(lease)
+        app = Celery("shop", broker="memory://", set_as_current=False)
+        app.conf.beat_schedule = {task: {"task": task, "schedule": 3600} for task in tasks}
+        beat = Sending(app)
+        until(lambda: beat.tick() > 0, "it leads")
+        return beat
+
+    last_run = lead("old", "new").get_schedule()["new"].last_run_at
+    lead("old")
+    assert lead("old", "new").get_schedule()["new"].last_run_at == last_run
+
+
 @pytest.mark.parametrize("error", [HistoryLost, SpaceExceeded])
 @pytest.mark.parametrize("request_name", ["claim", "txn"])  # while it campaigns, and while it takes over
 def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:

@@ -135,7 +135,6 @@ RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "unique": lambda client, function: client.unique("x", expiry="1h").run(function),
     "synchronized": lambda client, function: client.synchronized("x")(function)(),
     "leader_only": lambda client, function: client.election("x").leader_only(function)(),
-    "leader_only, started": lambda client, function: client.election("x").leader_only(function).start().wait(),
     "service": lambda client, function: client.service("x", address="a:1")(function)(),
     "stm": lambda client, function: client.stm(function),
 }

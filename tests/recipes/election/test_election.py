@@ -297,6 +297,28 @@ class Inline(DirectBackend):
         return self
 
 
+@pytest.mark.usefixtures("sigterm")
+@pytest.mark.parametrize("control", ["start", "run"])
+def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog: pytest.LogCaptureFixture) -> None:
+    place = Place()
+    client, calls = Inline(place, 1), list[tuple[float, int]]()
+
+    @Election(client, "cron", ttl=600).leader_only
+    def job(leader: Leadership) -> None:
+        calls.append((place.clock.now(), leader.term))
+        if len(calls) == 9:
+            place.clock.advance(100)  # a long, healthy term
+        if len(calls) < 10:
+            raise ConnectionError("the database is down")
+
+    getattr(job, control)()
+    waits = [later[0] - earlier[0] for earlier, later in itertools.pairwise(calls)]
+    waits[-1] -= 100
+    assert all(most / 2 <= wait <= most for wait, most in zip(waits, (1, 2, 4, 8, 16, 32, 60, 60, 1), strict=True))
+    assert len({term for _, term in calls}) == 10
+    assert (caplog.text.count("ConnectionError: the database is down"), keys(place)) == (9, [])
+
+
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client, led = Inline(Place(), 1), list[Leadership]()
     client.failures += [SpaceExceeded("full"), HistoryLost("restored")]

@@ -141,7 +141,7 @@ def test_a_started_function_ends_with_its_handle() -> None:
     run(program())
 
 
-def test_a_started_function_ends_when_the_function_returns_or_fails() -> None:
+def test_a_started_function_ends_when_the_function_returns() -> None:
     async def program() -> None:
         place = Place()
         election = AsyncElection(client_of(place), "cron")
@@ -149,13 +149,7 @@ def test_a_started_function_ends_when_the_function_returns_or_fails() -> None:
         async def work(leader: AsyncLeadership) -> None:
             return None
 
-        async def fail(leader: AsyncLeadership) -> None:
-            raise ZeroDivisionError
-
         await election.leader_only(work).start().wait()
-        handle = election.leader_only(fail).start()
-        with pytest.raises(ZeroDivisionError):
-            await handle.wait()
         assert keys(place) == []
 
     run(program())

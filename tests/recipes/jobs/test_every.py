@@ -8,13 +8,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+import pytz
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import LONGEST, seconds
@@ -261,6 +262,75 @@ def test_a_clock_that_was_ahead_when_leadership_began(monkeypatch: pytest.Monkey
     client.while_waiting = [ahead.clear]
     with pytest.raises(Enough):
         every(client).run(times(1))
+
+
+class Deployments:
+    """Processes that lead one after another, by a wall clock that shows days and times in January 2027."""
+
+    def __init__(self) -> None:
+        self.place = Place()
+        self.wall = 0.0
+
+    def start(self, expression: str, at: str) -> JobRunner[Guard]:
+        self._set_clock(at)
+        client, options = self.place.client(), JobOptions(b"cleanup", Cron(expression), 10, 10)
+        return JobRunner(client, options, lambda: self.wall, partial(Guard, client, "cleanup"))
+
+    def lead(self, runner: JobRunner[Guard], at: str) -> list[str]:
+        """Let a process lead until it has nothing to do, and return the due times of its runs."""
+        self._set_clock(at)
+        runs = []
+
+        async def body(_guard: Guard, run: JobRun) -> JobRun:
+            runs.append(datetime.fromtimestamp(run.due, UTC).strftime("%d %H:%M"))
+            return run
+
+        async def stop(*_: object) -> None:
+            raise Enough
+
+        vars(runner)["_sleep"] = stop
+        with pytest.raises(Enough), run_blocking(runner.take(b"{}")) as guard:
+            run_blocking(runner.lead(guard, b"{}", body))
+        return runs
+
+    def restart(self, expression: str, at: str) -> list[str]:
+        return self.lead(self.start(expression, at), at)
+
+    def _set_clock(self, at: str) -> None:
+        self.wall = datetime.fromisoformat(f"2027-01-{at}+00:00").timestamp()
+
+
+def test_only_runs_that_were_due_after_a_schedule_was_introduced_are_missed() -> None:
+    job = Deployments()
+    assert job.restart("0 3 * * *", "10 12:00") == []
+    assert job.restart("0 3 * * *", "11 03:01") == ["11 03:00"], "the first run was lost"
+    assert job.restart("0 9 * * *", "11 14:20") == []
+    assert job.restart("0 9 * * *", "11 14:30") == []
+    assert job.restart("0 9 * * *", "12 09:01") == ["12 09:00"]
+    assert job.restart("0 3 * * *", "13 08:00") == [], "a rollback is a change too"
+
+
+def test_two_versions_side_by_side_do_not_reset_the_schedule() -> None:
+    job = Deployments()
+    old, new = job.start("0 3 * * *", "10 12:00"), job.start("0 9 * * *", "10 13:00")
+    assert job.lead(old, "10 13:00") == job.lead(new, "10 14:00") == []
+    assert job.lead(old, "11 03:01") == ["11 03:00"]
+    assert job.lead(new, "11 09:01") == ["11 09:00"]
+
+
+def test_a_pytz_zone_gives_the_same_times() -> None:
+    before = int(berlin("2026-03-28 12:00").timestamp() * 1000)
+    assert (
+        Cron("0 9 * * *", pytz.timezone("Europe/Berlin")).after(before) == berlin("2026-03-29 09:00").timestamp() * 1000
+    )
+
+
+def test_aliases_are_accepted_and_other_text_gets_examples() -> None:
+    client = Place().client()
+    assert "'0 0 * * *' in Asia/Tokyo" in repr(Every(client, "@daily", name="x", timezone="Asia/Tokyo"))
+    for wrong in ("5 minutes", "@reboot", "* * * * * *"):
+        with pytest.raises(UsageError, match=r'300.*"5m".*"\*/5 \* \* \* \*".*"@daily"'):
+            Every(client, wrong, name="x")
 
 
 def test_leads_again_after_a_loss() -> None:
