@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from coord._core.model import TxnResult
 from coord.ops import Delete, Get, Txn, unchanged
@@ -22,7 +21,7 @@ async def remove_dead(requeuer: Requeuer, job: str, retrier: Retrier, *, revive:
     if item is None or (parsed := parse_entry(item.value)) is None:
         return False
     content = parse_content(b"" if stored is None else stored.value)
-    entry = replace(parsed[0], attempts=0, interruptions=0)
+    entry = parsed[0]._replace(attempts=0, interruptions=0)
     ops = requeuer.return_ops(entry) if revive else keys.delete_job(entry, content)
     result, repeated = await retrier.resolve(Txn((unchanged(item.key, item),), (Delete(item.key), *ops)))
     return result.succeeded or repeated

@@ -6,7 +6,7 @@ cannot acknowledge it while another consumer is working on it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from coord._core.backend import Backend
 from coord.errors import LeaseLost, OutcomeUnknown
@@ -49,7 +49,7 @@ class Claim:
 
     async def interrupt(self, deadline: float | None) -> bool:
         """Requeue the job, and count this delivery as an interruption instead of an attempt."""
-        entry = replace(self.entry, attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)
+        entry = self.entry._replace(attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)
         return await self._settle(self.requeuer.return_ops(entry), deadline)
 
     async def _settle(self, ops: tuple[Op, ...], deadline: float | None, *, deletes: bool = False) -> bool:

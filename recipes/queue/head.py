@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import os
 import socket
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from coord._core.model import RangeResult, TxnResult
@@ -36,7 +35,7 @@ class ReadyJob(NamedTuple):
     @property
     def taken(self) -> QueueEntry:
         """The job's entry once it has been taken."""
-        return replace(self.entry, attempts=self.entry.attempts + 1)
+        return self.entry._replace(attempts=self.entry.attempts + 1)
 
 
 class HeadPage(NamedTuple):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from functools import cache
 from typing import Any, Final
 
@@ -48,7 +47,7 @@ class Requeuer:
 
         If the job becomes ready, the transaction must also write `returned`.
         """
-        keys, entry = self.keys, replace(entry, failures=entry.failures + 1)
+        keys, entry = self.keys, entry._replace(failures=entry.failures + 1)
         if self.max_attempts is not None and entry.attempts >= self.max_attempts:
             move = Put(keys.dead + entry.job.encode(), entry.encode())
         else:
@@ -128,7 +127,7 @@ class Requeuer:
             elif parsed[0].order:
                 then, requeued = (*then, keys.put_ready(parsed[0])), True
             else:
-                then += (keys.put_ready(replace(parsed[0], slot_revision=found.header.revision)),)
+                then += (keys.put_ready(parsed[0]._replace(slot_revision=found.header.revision)),)
             moves.append(Txn((unchanged(item.key, item),), then))
         if requeued:
             moves.append(Put(keys.returned))

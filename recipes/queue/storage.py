@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coord._core.model import KeyValue
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
@@ -106,8 +106,7 @@ class QueueKeys:
         return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
 
 
-@dataclass(frozen=True, slots=True)
-class QueueEntry:
+class QueueEntry(NamedTuple):
     """A job's position in the queue and its number of attempts.
 
     Attributes:

@@ -75,6 +75,7 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     code, out, _ = cli("doctor")
     assert (code, "warning: queue mail: 1 dead job" in out) == (3, True)
     assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
+    assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json")[1]
     assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
     assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
     cli("queue", "pause", "mail")

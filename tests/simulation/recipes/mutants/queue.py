@@ -304,7 +304,7 @@ def _(stack: contextlib.ExitStack) -> None:
     plain = Requeuer.fail_ops
 
     def back(self: Requeuer, entry: QueueEntry, *rest: Any) -> Any:
-        return plain(self, replace(entry, order=0, slot_revision=entry.order), *rest)
+        return plain(self, entry._replace(order=0, slot_revision=entry.order), *rest)
 
     swap(stack, Requeuer, "fail_ops", back)
 
