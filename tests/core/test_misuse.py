@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
+from contextlib import closing
 from typing import Any
 from unittest.mock import create_autospec
 
@@ -69,7 +69,7 @@ def test_no_property_is_awaitable() -> None:
 
 def test_the_wrong_kind_of_with_says_what_to_write() -> None:
     async def main(blocking: coord.Client) -> None:
-        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractAsyncContextManager)]
+        managers = [blank(each) for each in public_classes() if hasattr(each, "__aexit__")]
         with closing(coord.aio.queue("jobs").take()) as job:
             managers += [coord.aio.election("a").lead(), blank(coord.aio.View).picked(), coord.aio.connect_as_default()]
             managers.append(job)
@@ -80,7 +80,7 @@ def test_the_wrong_kind_of_with_says_what_to_write() -> None:
             with pytest.raises(UsageError, match="was not awaited"):
                 bool(job)
 
-        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractContextManager)]
+        managers = [blank(each) for each in public_classes() if hasattr(each, "__exit__")]
         managers += [blocking.election("a").lead(), blank(coord.View).picked(), coord.connect_as_default()]
         for manager in managers:
             assert not hasattr(manager, "__aenter__")
