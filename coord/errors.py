@@ -42,6 +42,7 @@ CoordError
 ├── OnceFailed
 ├── ConfigInvalid (ValueError)
 ├── ConfigConflict
+├── ConfigLost
 ├── RevisionNotFound (LookupError)
 ├── MessagesMissed
 ├── NoInstances
@@ -550,6 +551,19 @@ class ConfigConflict(CoordError):
     revision: int = 0
 
     retryable = True
+
+
+class ConfigLost(CoordError):
+    """The store no longer has any values of a configuration, so the process keeps its last ones.
+
+    This is reported in `Config.error`, not raised. Store the values again, or restart the process without its cache
+    file to accept the defaults.
+
+    Attributes:
+        fields: The fields that have not been stored again.
+    """
+
+    fields: Sequence[str] = ()
 
 
 class RevisionNotFound(CoordError, LookupError):

@@ -91,6 +91,7 @@ if TYPE_CHECKING:
     from coord.recipes.cache import AsyncKeyCache, CacheChange
     from coord.recipes.config.config import AsyncConfig, Labels
     from coord.recipes.config.history import ConfigDifference, HistoryEntry, StoredConfig
+    from coord.recipes.config.reports import ConfigStatus, ProcessStatus
     from coord.recipes.config.rollout import Rollout
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
@@ -223,6 +224,7 @@ if TYPE_CHECKING:
         "Config",
         "ConfigChange",
         "ConfigDifference",
+        "ConfigStatus",
         "ConnectionState",
         "Contender",
         "Counter",
@@ -299,6 +301,7 @@ if TYPE_CHECKING:
         "PeriodicJobStatus",
         "Permission",
         "Permit",
+        "ProcessStatus",
         "Progress",
         "ProgressPart",
         "ProgressStatus",

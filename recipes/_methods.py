@@ -424,6 +424,7 @@ class AsyncRecipes(Checked):
         id: str | None = None,
         labels: Mapping[str, str] | None = None,
         on_change: Callable[[ConfigChange[T]], object] | None = None,
+        report: bool = True,
         timeout: Timeout = DEFAULT,
     ) -> AsyncConfig[T]:
         """A live, typed configuration: ``async with client.config("/app/", Settings) as config: config.current``.
@@ -445,6 +446,7 @@ class AsyncRecipes(Checked):
             id=id,
             labels=labels,
             on_change=on_change,
+            report=report,
             timeout=timeout,
         )
 

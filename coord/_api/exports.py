@@ -296,6 +296,8 @@ ORIGINS = {
         "ConfigDifference": ("coord.recipes.config.history", "ConfigDifference"),
         "HistoryEntry": ("coord.recipes.config.history", "HistoryEntry"),
         "StoredConfig": ("coord.recipes.config.history", "StoredConfig"),
+        "ConfigStatus": ("coord.recipes.config.reports", "ConfigStatus"),
+        "ProcessStatus": ("coord.recipes.config.reports", "ProcessStatus"),
         "Rollout": ("coord.recipes.config.rollout", "Rollout"),
         "ConfigChange": ("coord.recipes.config.state", "ConfigChange"),
         "AsyncCounter": ("coord.recipes.counter", "AsyncCounter"),

@@ -1,6 +1,6 @@
 """coord config: read and change a configuration, show its history, and manage rollouts.
 
-The command does not know the applications' models, so it cannot validate values. Applications log invalid ones.
+The command does not have the applications' models. It checks values against the schemas that they publish.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ import click
 
 import coord
 from coord._system.processes import user_name
-from coord.cli import config_files, output
+from coord.cli import config_files, config_status, output
 from coord.cli.options import Options
-from coord.cli.parsing import Group
-from coord.recipes.config.history import ConfigDifference
+from coord.cli.parsing import DURATION, Group
+from coord.errors import ConfigInvalid
+from coord.recipes.config.history import ConfigDifference, text_differences
 from coord.recipes.config.rollout import without_rollout
 from coord.recipes.config.sources import load_file
+from coord.recipes.config.update import apply_texts
 
 DEFAULT_KEEP = 100
 
@@ -37,6 +39,7 @@ _keep_option = click.option(
     help="Size of the history; use the same value as your applications.",
 )
 _author_option = click.option("--author", help="Author of the change; by default the user and the host.")
+_force_option = click.option("--force", is_flag=True, help="Write values that running processes would reject.")
 
 
 @app.command("list", example="coord config list")
@@ -61,14 +64,15 @@ def get(options: Options, prefix: str, field: str | None) -> None:
     """Print all stored fields, or the value of one. Exit status 1 if that field is not stored."""
     with _config(options, prefix) as config:
         snapshot = config.stored(timeout=options.timeout)
-    if field is not None and field not in snapshot.texts:
+    text = None if field is None else config_files.text_at(snapshot.texts, field)
+    if field is not None and text is None:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
         sys.exit(1)
     if options.json:
-        chosen = snapshot.texts if field is None else {field: snapshot.texts[field]}
+        chosen = snapshot.texts if field is None else {field: text}
         output.as_json({"revision": snapshot.revision, "fields": dict(chosen)})
-    elif field is not None:
-        output.verbatim(_shown(snapshot.texts[field]))
+    elif text is not None:
+        output.verbatim(_shown(text))
     else:
         _fields(snapshot.texts)
 
@@ -77,18 +81,42 @@ def get(options: Options, prefix: str, field: str | None) -> None:
 @_prefix_argument
 @click.argument("fields", nargs=-1, help="FIELD=VALUE.")
 @click.option("--unset", multiple=True, help="Field to delete. Can be repeated.")
+@click.option("--wait", is_flag=True, help="Wait until all running processes have the change; exit status 1 otherwise.")
+@click.option("--wait-timeout", type=DURATION, default=30, help="How long --wait waits.")
+@_force_option
 @_keep_option
 @_author_option
 @click.pass_obj
 def change(
-    options: Options, prefix: str, fields: tuple[str, ...], unset: tuple[str, ...], keep: int, author: str | None
+    options: Options,
+    prefix: str,
+    fields: tuple[str, ...],
+    unset: tuple[str, ...],
+    wait: bool,
+    wait_timeout: float,
+    force: bool,
+    keep: int,
+    author: str | None,
 ) -> None:
     """Change one or more fields atomically."""
     texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
     if not texts:
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
     with _config(options, prefix, keep, author) as config:
-        _report(options, config.update_stored(texts, timeout=options.timeout))
+        _check(config, texts, force=force)
+        result = config.update_stored(texts, timeout=options.timeout)
+        _report(options, result)
+        if wait and not config_status.wait_until_applied(config, result.revision, wait_timeout):
+            sys.exit(1)
+
+
+@app.command(example="coord config status /app/")
+@_prefix_argument
+@click.pass_obj
+def status(options: Options, prefix: str) -> None:
+    """List the running processes with the revision that each has applied, or why it rejected one."""
+    with _config(options, prefix) as config:
+        config_status.show(config.status(timeout=options.timeout), as_json=options.json)
 
 
 @app.command(example="coord config export /app/ --format toml")
@@ -113,10 +141,13 @@ def export(options: Options, prefix: str, file_format: config_files.FileFormat) 
 @click.argument("file", type=click.Path(path_type=Path), help="A .yaml, .yml, .json or .toml file.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--prune", is_flag=True, help="Delete the fields that are not in the file.")
+@_force_option
 @_keep_option
 @_author_option
 @click.pass_obj
-def apply(options: Options, prefix: str, file: Path, dry_run: bool, prune: bool, keep: int, author: str | None) -> None:
+def apply(
+    options: Options, prefix: str, file: Path, dry_run: bool, prune: bool, force: bool, keep: int, author: str | None
+) -> None:
     """Store the fields of a file atomically. Fails if the configuration is changed concurrently."""
     document = load_file(file)
     if prune and not document:
@@ -124,10 +155,10 @@ def apply(options: Options, prefix: str, file: Path, dry_run: bool, prune: bool,
     with _config(options, prefix, keep, author) as config:
         stored = config.stored()
         before = without_rollout(stored.texts)
-        after = ({} if prune else dict(before)) | config_files.texts_of(document, before)
-        changes = {path: after.get(path) for path in sorted({*before, *after}) if before.get(path) != after.get(path)}
+        changes = (dict.fromkeys(before) if prune else {}) | config_files.texts_of(document, before)
+        differences = text_differences(before, apply_texts(before, changes))
+        _check(config, {each.field: each.after for each in differences}, force=force)
         if dry_run:
-            differences = [ConfigDifference(path, before.get(path), text) for path, text in changes.items()]
             _differences(options.json, differences)
         else:
             _report(options, config.update_stored(changes, if_revision=stored.revision))
@@ -184,12 +215,14 @@ def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
 @app.command(example="coord config rollback /app/ 2")
 @_prefix_argument
 @click.argument("revision", type=int, help="A revision in the history.")
+@_force_option
 @_keep_option
 @_author_option
 @click.pass_obj
-def rollback(options: Options, prefix: str, revision: int, keep: int, author: str | None) -> None:
+def rollback(options: Options, prefix: str, revision: int, force: bool, keep: int, author: str | None) -> None:
     """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
     with _config(options, prefix, keep, author) as config:
+        _check(config, {each.field: each.before for each in config.diff(revision)}, force=force)
         _report(options, config.rollback(revision, timeout=options.timeout))
 
 
@@ -250,6 +283,15 @@ def _config(
 ) -> Iterator[coord.Config]:
     with options.connect() as client:
         yield client.config(prefix, keep=keep, author=author or f"{user_name()} on {socket.gethostname()}")
+
+
+def _check(config: coord.Config, texts: Mapping[str, str | None], *, force: bool) -> None:
+    try:
+        warnings = () if force else config.check(texts)
+    except ConfigInvalid as error:
+        raise ConfigInvalid(f"{error}. Nothing was written; --force overrides this check") from error
+    for warning in warnings:
+        output.problem(f"coord config: warning: {warning}")
 
 
 def _report(options: Options, result: coord.ConfigChange[Any]) -> None:

@@ -13,7 +13,7 @@ from datetime import date, time
 from typing import Any, Literal
 
 from coord.errors import ConfigInvalid
-from coord.recipes.config.schema import json_or_text, parent_paths
+from coord.recipes.config.schema import is_path_segment, json_or_text, parent_paths
 
 FileFormat = Literal["yaml", "json", "toml"]
 
@@ -45,7 +45,9 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
 
 
 def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
-    """Return the values to store for a document. A mapping that is stored as a single JSON object is not split.
+    """Return the values to store for a document.
+
+    A mapping becomes one JSON object if it is already stored as one, or if its keys cannot be part of a path.
 
     Raises:
         ConfigInvalid: If a name or a value cannot be stored.
@@ -55,7 +57,10 @@ def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str
         if not isinstance(name, str) or not all(name.split("/")):
             raise ConfigInvalid(f"invalid field name {name!r}; in YAML, quote names such as 'on' and '1'")
         path = prefix + name
-        if isinstance(value, dict) and value and not isinstance(json_or_text(stored.get(path, "")), dict):
+        section = (
+            isinstance(value, dict) and value and all(not isinstance(key, str) or is_path_segment(key) for key in value)
+        )
+        if section and not isinstance(json_or_text(stored.get(path, "")), dict):
             texts |= texts_of(value, stored, f"{path}/")
             continue
         try:
@@ -63,6 +68,21 @@ def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str
         except (TypeError, ValueError) as error:
             raise ConfigInvalid(f"{path} cannot be stored: {error}") from error
     return texts
+
+
+def text_at(texts: Mapping[str, str], path: str) -> str | None:
+    """Return the stored value of a field, which may be an entry of a JSON object, or None if there is none."""
+    if path in texts:
+        return texts[path]
+    parent = next((each for each in parent_paths(path) if each in texts), None)
+    if parent is None:
+        return None
+    value = json_or_text(texts[parent])
+    for name in path.removeprefix(parent + "/").split("/"):
+        if not isinstance(value, dict) or name not in value:
+            return None
+        value = value[name]
+    return _text(value)
 
 
 def _text(value: object) -> str:

@@ -11,7 +11,7 @@ import functools
 import logging
 import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coord._core.backend import Backend
 from coord._core.callables import async_check_callback
@@ -21,13 +21,14 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, Default
 from coord._core.validation import check_int
 from coord._core.waiting import AsyncMailbox, async_in_thread
-from coord.errors import ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.errors import ClosedError, ConfigConflict, ConfigInvalid, CoordError, PermissionDenied, UsageError
+from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.names import check_text, check_text_mapping
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
+from coord.recipes.config.checks import check_texts
 from coord.recipes.config.history import (
     ConfigDifference,
     HistoryEntry,
@@ -37,7 +38,9 @@ from coord.recipes.config.history import (
     read_history,
     text_differences,
 )
+from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
+from coord.recipes.config.reports import AsyncReporter, ConfigStatus, read_reports, read_schemas
 from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
@@ -49,9 +52,16 @@ from coord.recipes.config.rollout import (
     this_process,
     visible_texts,
 )
-from coord.recipes.config.schema import UNTYPED, Record, find_field, schema_of
-from coord.recipes.config.sources import MODEL_ORIGIN, Layers, read_layers
-from coord.recipes.config.state import ConfigChange, ConfigMirror, ConfigState, PendingChange
+from coord.recipes.config.schema import UNTYPED, Record, find_field, parent_paths
+from coord.recipes.config.sources import MODEL_ORIGIN, Layers, read_layers, schema_with_defaults
+from coord.recipes.config.state import (
+    ConfigChange,
+    ConfigMirror,
+    ConfigState,
+    PendingChange,
+    lost_values_error,
+    over_kept,
+)
 from coord.recipes.config.update import (
     AppliedChange,
     Snapshot,
@@ -86,25 +96,31 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     Each field is stored as a key under the prefix. All fields are read at one revision and validated by the model, and
     `current` is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then
-    every change. `stored`, `history`, `diff` and the write methods also work without opening the configuration.
+    every change. The methods that send requests also work without opening the configuration.
 
     A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
     that order.
 
     Args:
         prefix: The key prefix. A trailing slash is added if it is missing.
-        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields.
-        defaults: Default values, as a mapping or an instance of the model.
+        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields. On Python 3.11, import
+            TypedDict from `typing_extensions`.
+        defaults: Default values, as a mapping or an instance of the model. Without a model, they also give the types
+            of their fields.
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
-        cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
+        cache: The path of a file that stores the last valid state. It is used at startup if the server is unreachable,
+            or if the stored values are invalid or lost.
         keep: The number of changes to keep in the history.
-        author: The author recorded in the history. Defaults to the process ID and hostname.
+        author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
+            and hostname.
         id: Identifies this process in percentage rollouts. Defaults to the hostname.
         labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
             A call that raises is retried until it succeeds.
+        report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
+            in the background, and is skipped if the user lacks permission.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -133,22 +149,55 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         id: str | None = None,  # noqa: A002  # the name that the value has
         labels: Mapping[str, str] | None = None,
         on_change: Callable[[ConfigChange[T]], object] | None = None,
+        report: bool = True,
         timeout: Timeout = DEFAULT,
     ) -> None:
         check_int(keep, "keep", minimum=1)
         async_check_callback(on_change)
         self._keys = KeyRanges(prefix)
         self._model = model
-        self._schema = schema_of(model)
+        self._schema = schema_with_defaults(model, defaults)
         self._sources = (defaults, file, env_prefix)
         self._keep = keep
         self._author = None if author is None else check_text(author, "author")
         self._on_change = on_change
+        self._delivered: ConfigState[T] | None = None  # the last state that `on_change` has handled
+        self._report = report
+        self._reporting: list[Background] = []
         self._process = this_process(id, labels)
         self._has_consumer = cache is not None or on_change is not None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
         self._file = None if cache is None else StateFile(cache, self.prefix, logger)
+
+    async def open(self) -> Self:
+        """Read the configuration and keep it up to date in the background until `close` is called.
+
+        Raises:
+            ConfigInvalid: If the stored values do not match the model, and there is no cache file to fall back to.
+            CallTimeout: If the server did not respond in time.
+            RequestRefused: If the server denied access.
+            UsageError: If this object is already open.
+        """
+        await super().open()
+        if self._report and (following := self._following) is not None:
+            describe = functools.partial(json_schema_of, self._model, self._schema)
+            name = new_metadata(self._author).author
+            reporter = AsyncReporter(following, self._keys.prefix, name, self._schema, describe)
+            self._reporting = [
+                self._client._background(reporter.publish_schema, name=f"publish the schema of {self._label}"),
+                self._client._background(reporter.report, name=f"report on {self._label}"),
+            ]
+        return self
+
+    async def close(self) -> None:
+        """Stop watching. Calling this again has no effect."""
+        tasks, self._reporting = self._reporting, []
+        try:
+            await super().close()
+        finally:
+            for task in tasks:
+                await task.stop()
 
     # --- the shown state
 
@@ -173,13 +222,22 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     def error(self) -> CoordError | None:
         """The reason why `current` differs from the stored state, or None if they match.
 
-        Either the stored state is invalid, or the configuration can no longer be watched.
+        The stored state is invalid (`ConfigInvalid`), the store has lost its values (`ConfigLost`), or the
+        configuration can no longer be watched.
         """
         state = self._state()
         failure = None if self._following is None else self._following.failure
         if failure is None:
-            return state.error
+            return state.error or (lost_values_error(self._keys, state.kept) if state.kept else None)
         return failure if isinstance(failure, CoordError) else ClosedError(f"updates have stopped: {failure!r}")
+
+    @property
+    def kept(self) -> Mapping[str, str]:
+        """The raw values that the store has lost and this process still uses, by path. Normally empty.
+
+        ``update_stored(config.kept)`` stores them again.
+        """
+        return dict(self._state().kept)
 
     @property
     def stale(self) -> bool:
@@ -210,10 +268,11 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """
         origins = self._state().origins
         node = find_field(self._schema, field)
-        known = field in origins or (node is not None and not isinstance(node, Record))
-        if not known or (node is UNTYPED and field not in origins):
+        origin = next((origins[path] for path in (field, *parent_paths(field)) if path in origins), None)
+        nested = isinstance(node, Record) and not node.is_map
+        if node is None or (origin is None and (nested or node is UNTYPED or node.like is not None)):
             raise UsageError(f"{self._label}: no field {field!r}")
-        return origins.get(field, MODEL_ORIGIN)
+        return origin or MODEL_ORIGIN
 
     def _state(self) -> ConfigState[T]:
         return self._followed().follower.snapshot
@@ -246,24 +305,36 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         A forked child falls back to its parent's state; any other process falls back to the cache file.
         """
         await run_async(super()._begin(follower, deadline))
+        state = follower.snapshot
+        empty = state.stored_revision and not state.kept and not self._keys.field_texts(state.items.values())
+        if empty and self._file is not None:
+            self._file.load(follower.keep_saved)
         if (error := follower.snapshot.error) is not None and not self._restore(follower):
             raise error
+        if self._following is None:  # a forked child continues where its parent's callback was
+            self._delivered = follower.snapshot
 
     async def _consume(self, following: FollowTask[ConfigMirror[T]], news: AsyncMailbox, backend: Backend) -> None:
         """Save each valid state to the cache file, and call `on_change` for each change."""
-        state, pending = following.follower.snapshot, PendingChange[T](self._label)
+        state, pending = self._delivered or following.follower.snapshot, PendingChange[T](self._label)
         if state.error is not None:  # otherwise `on_change` is not called for the first state
             pending.add([ConfigChange(state.value, state.value, (), state.stored_revision, state.error)])
-        while following.active:
-            before, state = state, following.follower.snapshot
-            await async_in_thread(self._save_state, following)
-            pending.add(following.follower.diff(before, state))
-            if pending.change is None or pending.delay(backend.now()):
-                await news.wait(pending.delay(backend.now()))
-            elif (error := await async_try_call(self._on_change, pending.change)) is not None:
-                pending.failed(error, backend.now())
-            else:
-                pending.succeeded()
+        try:
+            while following.active:
+                if pending.change is None:
+                    self._delivered = state
+                before, state = state, following.follower.snapshot
+                await async_in_thread(self._save_state, following)
+                pending.add(following.follower.diff(before, state))
+                if pending.change is None or pending.delay(backend.now()):
+                    await news.wait(pending.delay(backend.now()))
+                elif (error := await async_try_call(self._on_change, pending.change)) is not None:
+                    pending.failed(error, backend.now())
+                else:
+                    pending.succeeded()
+        finally:
+            # A file that missed the deletion of the last value would look like data loss at the next start.
+            self._save_state(following)  # not in a thread: the event loop may be closing
 
     def _save_state(self, following: FollowTask[ConfigMirror[T]]) -> None:
         if self._file is not None and not (state := following.follower.snapshot).stale:
@@ -282,8 +353,9 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """Change several fields in one transaction. When this returns, `current` has the new values.
 
         Pass fields as keyword arguments, or as a mapping whose keys may be paths ("db/host"). A field named `timeout`
-        must be passed in a mapping. The value `coord.DEFAULT` removes a field from the store, so that it falls back to
-        the next source. If another client has made a change that this object has not seen yet, nothing is written.
+        must be passed in a mapping. A map is replaced as a whole, whereas the fields of a nested model that are not
+        named keep their values. The value `coord.DEFAULT` removes a field from the store, so that it falls back to the
+        next source. If another client has made a change that this object has not seen yet, nothing is written.
 
         If the new value depends on the old one, pass a function that receives the current value and returns either a
         mapping of changes or a modified copy of that value. The function is called again after a concurrent write.
@@ -304,8 +376,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
-        deadline = client_deadline(self._client, timeout)
-        found = await run_async(read_snapshot(self._keys, Retrier(self._client._backend, deadline)))
+        found = await run_async(read_snapshot(self._keys, self._retrier(timeout)))
         return StoredConfig(found.revision, found.texts)
 
     async def update_stored(
@@ -314,7 +385,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """Write raw values to several fields in one transaction. Intended for tools that do not know the model.
 
         Args:
-            texts: The new raw value of each field, by path. None deletes the field.
+            texts: The new raw value of each field, by path. None deletes the field. A JSON object or None also
+                replaces the keys below the field.
             if_revision: Write only if the configuration has not changed since this revision, as returned by `stored`.
                 Deleting a field outside coord does not count as a change.
             timeout: How long to wait for the server. Defaults to the client's timeout.
@@ -326,6 +398,41 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         return await self._write_texts(lambda stored: apply_texts(stored, texts), if_revision, timeout)
+
+    async def check(self, texts: Mapping[str, str | None], *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
+        """Check raw values against the schemas of the running processes, without writing them.
+
+        Only values that a process is certain to reject are refused. Custom validators are not run. Deletions are always
+        accepted, since a process may have another source for the field.
+
+        Returns:
+            Warnings: fields that no process knows, or the reason why the values could not be checked.
+
+        Raises:
+            ConfigInvalid: If a value is refused. The message names the processes.
+            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+        """
+        try:
+            published = await run_async(read_schemas(self._retrier(timeout), self._keys.prefix))
+        except PermissionDenied:
+            return ("not checked: this user may not read coord/config-status/ and coord/config-schemas/",)
+        values = {path: text for path, text in texts.items() if text is not None and path != ROLLOUT_PATH}
+        return tuple(check_texts(values, published))
+
+    async def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
+        """Return the revision that each running process has applied, or why it rejected one.
+
+        A report lags by up to a second. A process that was killed is listed for up to 10 seconds.
+
+        Raises:
+            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+        """
+        retrier = self._retrier(timeout)
+        found = await run_async(read_snapshot(self._keys, retrier))
+        return ConfigStatus(found.last_modified, await run_async(read_reports(retrier, self._keys.prefix)))
+
+    def _retrier(self, timeout: Timeout) -> Retrier:
+        return Retrier(self._client._backend, client_deadline(self._client, timeout))
 
     async def rollback(
         self, revision: int, *, if_revision: int | None = None, timeout: Timeout = DEFAULT
@@ -427,6 +534,9 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """Write a change, and wait until `current` reflects it or the timeout expires."""
         deadline = client_deadline(self._client, timeout)
         update = Update(self._keys, new_metadata(self._author), self._keep, Retrier(self._client._backend, deadline))
+        if self._following is not None and not self._followed().follower.has_read:
+            # After a data loss, a write before the next read would make the store look like a restored backup.
+            await self._wait_until_shown(0, deadline)
         applied = await run_async(update.apply(transform))
         if self._following is not None:
             await self._wait_until_shown(applied.revision, deadline)
@@ -435,13 +545,23 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     async def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
         following = self._followed()
         with following.waking(AsyncMailbox()) as news:
-            while following.active and following.follower.snapshot.stored_revision < revision:
+            follower = following.follower
+            while following.active and (not follower.has_read or follower.snapshot.stored_revision < revision):
                 if not await news.wait(self._left(deadline)):
                     break
 
+    def _over_kept(self, texts: Texts) -> Texts:
+        return texts if self._following is None else over_kept(self._state().kept, texts)
+
+    def _is_kept(self, path: str) -> bool:
+        kept = self.kept
+        return apply_texts(kept, {path: None}) != kept
+
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
         """Return an applied change as this process sees it."""
-        before, after = (visible_texts(self._process, texts) for texts in (applied.before, applied.after))
+        before, after = (
+            visible_texts(self._process, self._over_kept(texts)) for texts in (applied.before, applied.after)
+        )
         try:
             old = self._layers.build(before).value
         except ConfigInvalid:
@@ -476,7 +596,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return transform
 
     def _computed(self, function: Callable[[Any], Any], found: Snapshot) -> Texts:
-        current = self._layers.build(found.texts).value
+        current = self._layers.build(self._over_kept(found.texts)).value
         values = requested_values(function(current), current, self._schema)
         return self._validated(apply_changes(found.texts, values, self._schema), values)
 
@@ -498,10 +618,14 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _validated(self, texts: Texts, requested: Values = None, staged: Values = None) -> Texts:
         """Return the raw values if they are valid both with and without the staged ones."""
-        self._layers.check(texts, requested or {})
+        effective = self._over_kept(texts)
+        self._layers.check(effective, requested or {})
+        for path, value in (requested or {}).items():
+            if isinstance(value, Default) and effective != texts and self._is_kept(path):
+                raise UsageError(f"{path} cannot be removed, because it is not stored: {self.error}")
         if (rollout := parse_rollout(texts.get(ROLLOUT_PATH))) is not None:
             try:
-                self._layers.check(rollout._apply_to(texts), staged or {})
+                self._layers.check(rollout._apply_to(effective), staged or {})
             except ConfigInvalid as error:
                 raise ConfigInvalid(f"with the staged values: {error}") from error
         return texts

@@ -4,6 +4,9 @@ A model is a pydantic model, a dataclass, a TypedDict, or `dict`, which accepts 
 describes its fields as a tree. A field is addressed by its path: ``{"db": {"host": …}}`` is the field ``db/host``, and
 each field is stored under its own key. `pydantic.TypeAdapter` validates the fields as one JSON document.
 
+A map, unlike a nested model, is one value: it is stored as a JSON object, whose keys may be any strings. A key below it
+overrides one entry. Without a model, every nested mapping is a map, and the defaults give the types.
+
 etcd stores strings, whereas fields are typed. Values are converted as follows:
 
 - String-like fields (`str`, `bytes`, and types parsed from strings, such as paths, dates and secrets) are stored
@@ -66,16 +69,20 @@ class Leaf:
         text: True if the value is stored as plain text, False if it is stored as JSON.
         nullable: True if ``null`` stands for None.
         bytes_mode: How the model encodes bytes in JSON.
+        secret: True if the value is or contains a secret type.
+        like: The type of the field's default, if there is no model.
     """
 
     text: bool = False
     nullable: bool = False
     bytes_mode: BytesMode = "utf8"
+    secret: bool = False
+    like: Any = None
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A model, or a field with nested fields.
+    """A model, a nested model or a map.
 
     Attributes:
         fields: The declared fields by name.
@@ -83,6 +90,11 @@ class Record:
         closed: True if unknown fields are dropped, False if they are passed to the model.
         nullable: True if it may be None, which is stored as ``null`` at its own key.
         wraps_root: True for a `RootModel` of a single value, which is stored as the field ``root``.
+        is_map: True if an assignment replaces the whole value, False if fields that it does not name are unchanged.
+        entries: The schema of the entries of a map that the model declares.
+        bytes_mode: How the model encodes bytes in such a map.
+        like: `dict` if there is no model and the field's default is a mapping.
+        default: Returns the value that the enclosing model gives this field by default.
     """
 
     fields: Mapping[str, Node] = field(default_factory=dict)
@@ -90,11 +102,16 @@ class Record:
     closed: bool = False
     nullable: bool = False
     wraps_root: bool = False
+    is_map: bool = False
+    entries: Node | None = None
+    bytes_mode: BytesMode = "utf8"
+    like: Any = None
+    default: Callable[[], Any] | None = None
 
 
 Node = Leaf | Record
 
-UNTYPED: Final = Record()
+UNTYPED: Final = Record(is_map=True)
 """The schema of `dict`: a value of any type, or any fields."""
 
 _JSON: Final = (bool, int, float, timedelta, type(None), Mapping, Collection)
@@ -115,12 +132,30 @@ def schema_of(model: Any) -> Record:
         if root is model:
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         found = Record({"root": found}, closed=True, wraps_root=True)
-    _adapter(model)  # report an unsupported field type now, not later as an invalid value
+    adapter(model)  # report an unsupported field type now, not later as an invalid value
     return found
 
 
+def schema_like(default: Any) -> Node:
+    """Return the schema that a default value implies. None, and a type that pydantic does not know, imply nothing."""
+    if isinstance(default, Mapping):
+        fields = {name: schema_like(each) for name, each in default.items() if isinstance(name, str)}
+        return Record(fields, is_map=True, like=dict)
+    kind: Any = int | float if type(default) in (int, float) else type(default)
+    try:
+        adapter(kind)
+    except UsageError:
+        return UNTYPED
+    return UNTYPED if default is None or kind is object else Leaf(secret=_has_secret(kind), like=kind)
+
+
 @lru_cache(maxsize=128)
-def _adapter(model: Any) -> TypeAdapter[Any]:
+def adapter(model: Any) -> TypeAdapter[Any]:
+    """Return the validator of a type.
+
+    Raises:
+        UsageError: If pydantic does not support it.
+    """
     import pydantic
 
     try:
@@ -152,14 +187,26 @@ def _record(kind: Any, enclosing: tuple[Any, ...]) -> Record | None:
         found, config = model.model_fields, model.model_config
         aliases = {name: alias for name, info in found.items() if (alias := _alias(info)) is not None}
         mode = config.get("val_json_bytes", "utf8")
-        nodes = {name: _node(info.annotation, within, mode) for name, info in found.items()}
+        nodes = {name: _with_default(_node(info.annotation, within, mode), info) for name, info in found.items()}
         return Record(nodes, aliases, closed=config.get("extra", "ignore") == "ignore")
     # `typing.is_typeddict` does not recognize the TypedDict of typing_extensions.
     if not is_dataclass(kind) and not hasattr(kind, "__required_keys__"):
         return None
     hints = get_type_hints(kind)
-    names = [each.name for each in fields(kind) if each.init] if is_dataclass(kind) else list(hints)
-    return Record({name: _node(hints[name], within) for name in names}, closed=True)
+    declared = {each.name: each for each in fields(kind) if each.init} if is_dataclass(kind) else dict.fromkeys(hints)
+    return Record(
+        {name: _with_default(_node(hints[name], within), each) for name, each in declared.items()}, closed=True
+    )
+
+
+def _with_default(node: Node, declaration: Any) -> Node:
+    """Add the default of a dataclass field or a pydantic field to a nested model or a map."""
+    if isinstance(node, Leaf) or declaration is None:
+        return node
+    factory = declaration.default_factory
+    if isinstance(factory, type) or getattr(declaration, "default_factory_takes_validated_data", False):
+        return node  # a class gives its own defaults, which apply anyway
+    return replace(node, default=factory if callable(factory) else lambda: declaration.default)
 
 
 def _alias(info: Any) -> str | None:
@@ -175,10 +222,18 @@ def _node(kind: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode = "utf8")
     members = [_root_type(strip_annotations(each)) for each in union_members(strip_annotations(kind))]
     single = [each for each in members if each is not type(None)]
     if len(single) != 1:
-        return Leaf(bytes_mode=bytes_mode)
-    nullable = len(members) > 1
-    record = _record(single[0], enclosing)
-    return Leaf(_is_text(single[0]), nullable, bytes_mode) if record is None else replace(record, nullable=nullable)
+        return Leaf(bytes_mode=bytes_mode, secret=_has_secret(kind))
+    nullable, whole, arguments = len(members) > 1, get_origin(single[0]) or single[0], get_args(single[0])
+    if (record := _record(single[0], enclosing)) is not None:
+        return replace(record, nullable=nullable)
+    if isinstance(whole, type) and issubclass(whole, Mapping):
+        entries = _node(arguments[1], enclosing, bytes_mode) if len(arguments) == 2 else UNTYPED
+        return Record(nullable=nullable, is_map=True, entries=entries, bytes_mode=bytes_mode)
+    return Leaf(is_text(single[0]), nullable, bytes_mode, _has_secret(kind))
+
+
+def _has_secret(kind: Any) -> bool:
+    return hasattr(get_origin(kind) or kind, "get_secret_value") or any(map(_has_secret, get_args(kind)))
 
 
 def strip_annotations(kind: Any) -> Any:
@@ -197,14 +252,17 @@ def union_members(kind: Any) -> tuple[Any, ...]:
     return get_args(kind) if get_origin(kind) in (Union, types.UnionType) else (kind,)
 
 
-def _is_text(kind: Any) -> bool:
+def is_text(kind: Any) -> bool:
+    """Return whether values of a type are stored as plain text."""
+    if get_origin(kind) is types.UnionType:
+        return False
     if get_origin(kind) is Literal:
         return all(isinstance(each, str) for each in get_args(kind))
     whole = get_origin(kind) or kind
     if not isinstance(whole, type) or isinstance(kind, TypeVar) or whole in (object, Any):
         return False
     if hasattr(whole, "get_secret_value") and get_args(kind):
-        return _is_text(strip_annotations(get_args(kind)[0]))
+        return is_text(strip_annotations(get_args(kind)[0]))
     if issubclass(whole, Enum):
         return all(isinstance(each.value, str) for each in whole)
     if issubclass(whole, (str, bytes)):
@@ -219,7 +277,29 @@ def decode(text: str, leaf: Leaf) -> Any:
     """Decode a stored string."""
     if leaf.nullable and text == "null":
         return None
-    return text if leaf.text else json_or_text(text)
+    value = text if leaf.text else json_or_text(text)
+    # Programs without these defaults quote a string that looks like JSON, and store None as null.
+    return text if leaf.like is not None and is_text(leaf.like) and not isinstance(value, str | None) else value
+
+
+def conform(value: Any, node: Node | None, path: str) -> Any:
+    """Convert a value to the type of its default. None is always accepted, and a model's fields are left to the model.
+
+    Raises:
+        ConfigInvalid: If that is not possible.
+    """
+    if node is None or node.like is None or value is None or isinstance(value, Default):
+        return value
+    from pydantic import ValidationError
+
+    try:
+        value = adapter(node.like).validate_python(value)
+    except ValidationError as error:
+        reason = "Input should be a number" if node.like == int | float else describe_rejection(error, UNTYPED)
+        raise ConfigInvalid(f"{path}: {reason}") from None
+    if isinstance(node, Leaf):
+        return value
+    return {name: conform(each, node.fields.get(name), f"{path}/{name}") for name, each in value.items()}
 
 
 def json_or_text(text: str) -> Any:
@@ -308,6 +388,11 @@ def join_path(path: str, name: object) -> str:
     return f"{path}/{name}" if path else name
 
 
+def is_path_segment(name: object) -> bool:
+    """Return whether a key of a map can be addressed by a path."""
+    return isinstance(name, str) and bool(name) and "/" not in name
+
+
 def parent_paths(path: str) -> Iterator[str]:
     """Return the paths of the records that contain a field, innermost first."""
     while "/" in path:
@@ -321,18 +406,25 @@ def find_field(schema: Record, path: str) -> Node | None:
     for name in path.split("/"):
         if not isinstance(node, Record):
             return None
-        node = node.fields.get(name, None if node.closed else UNTYPED)
+        node = node.fields.get(name, None if node.closed else node.entries or UNTYPED)
     return node
 
 
 def leaf_at(schema: Record, path: str) -> Leaf:
     """Return the schema of the scalar at a path."""
     node = find_field(schema, path)
-    return node if isinstance(node, Leaf) else Leaf()
+    return node if isinstance(node, Leaf) else Leaf(bytes_mode=(node or UNTYPED).bytes_mode)
+
+
+def value_at(value: Any, path: str) -> Any:
+    """Return the part of a nested value at a path, or None if there is none."""
+    for name in path.split("/"):
+        value = (as_record(value) or {}).get(name)
+    return value
 
 
 def flatten(value: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
-    """Return the values of all fields by path. Unknown fields are reported to `on_unknown` and dropped.
+    """Return the values of all fields by path. A map is one value. Unknown fields are reported and dropped.
 
     Raises:
         UsageError: If `value` has no fields, or a name cannot be part of a path.
@@ -354,10 +446,12 @@ def _flatten(
         on_unknown(path)
         return
     within = as_record(value) if isinstance(node, Record) and not isinstance(value, Default) else None
+    if isinstance(node, Record) and node.is_map and path:
+        out[path] = value if within is None else within
+        return
     if within is None:
-        single = isinstance(node, Leaf) or node is UNTYPED or isinstance(value, Default)
-        if not single and not (value is None and node.nullable):
-            raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar: {value!r}")
+        if isinstance(node, Record) and not isinstance(value, Default) and not (value is None and node.nullable):
+            raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar")
         out[path] = value
         return
     if not within and path:
@@ -370,7 +464,7 @@ def _flatten(
 def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
     """Decode the stored strings into field values, by path.
 
-    A record may also be stored as one JSON object. Keys of individual fields take precedence over it.
+    A nested model may also be stored as one JSON object. Keys of individual fields take precedence over it.
 
     Raises:
         ConfigInvalid: If a stored string is not valid for its field.
@@ -388,7 +482,7 @@ def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknow
             raise ConfigInvalid(f"{path} is not UTF-8 text") from None
         value = decode(text, node) if isinstance(node, Leaf) else json_or_text(text)
         try:
-            _flatten(value, node, path, out, on_unknown, schema)
+            _flatten(conform(value, node, path), node, path, out, on_unknown, schema)
         except UsageError as error:
             raise ConfigInvalid(f"{path}: {error}") from error
     return out
@@ -408,8 +502,12 @@ def nest(values: Mapping[str, Any]) -> dict[str, Any]:
             node = node.setdefault(name, {})
             if not isinstance(node, dict):
                 raise ConfigInvalid(f"{path} is below a field that has a single value")
-        node[last] = dict(values[path]) if isinstance(values[path], dict) else values[path]
+        node[last] = _copy_dicts(values[path])
     return tree
+
+
+def _copy_dicts(value: Any) -> Any:
+    return {name: _copy_dicts(each) for name, each in value.items()} if isinstance(value, dict) else value
 
 
 # --- Building the model object
@@ -436,8 +534,8 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
             return freeze(model())
         data = tree["root"] if schema.wraps_root else tree
         if as_json:
-            return freeze(_adapter(model).validate_json(json.dumps(data), by_name=True))
-        return freeze(_adapter(model).validate_python(data, strict=False, by_name=True))
+            return freeze(adapter(model).validate_json(json.dumps(data), by_name=True))
+        return freeze(adapter(model).validate_python(data, strict=False, by_name=True))
     # Validators may raise any exception, and all of them mean that the values are invalid.
     except Exception as error:
         raise ConfigInvalid(_describe_error(error)) from error
@@ -454,10 +552,11 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
     requested = {path: value for path, value in requested.items() if path in stored and not isinstance(value, Default)}
     if not requested:
         return
-    meant = build_model(model, schema, {**stored, **requested}, as_json=False)
-    actual, expected = (flatten(each, schema, lambda _: None) for each in (read, meant))
+    typed = {path: conform(value, find_field(schema, path), path) for path, value in requested.items()}
+    meant = build_model(model, schema, {**stored, **typed}, as_json=False)
+    actual, expected = (nest(flatten(each, schema, lambda _: None)) for each in (read, meant))
     for path in requested:
-        got, wanted = actual.get(path), expected.get(path)
+        got, wanted = value_at(actual, path), value_at(expected, path)
         equals: object = type(got).__eq__
         incomparable = type(got) is type(wanted) and equals is object.__eq__
         if got != wanted and not incomparable:
@@ -485,6 +584,39 @@ def _describe_error(error: Exception) -> str:
         return str(error) or type(error).__name__
     lines = [f"{'/'.join(map(str, e['loc']))}: {e['msg'].removeprefix('Value error, ')}" for e in error.errors()]
     return "; ".join(line.removeprefix(": ") for line in lines)
+
+
+_SAFE_CONTEXT: Final = {"gt", "ge", "lt", "le", "multiple_of", "expected", "min_length", "max_length", "class_name"}
+"""The parameters of pydantic's messages that come from the model, not from the input."""
+
+
+def describe_rejection(error: Exception, schema: Record) -> str:
+    """Describe an invalid state for other users.
+
+    This omits the messages of custom validators and the keys of maps, because they may quote secrets.
+    """
+    from pydantic import ValidationError
+    from pydantic_core.core_schema import ErrorType
+
+    cause = error.__cause__ or error
+    if isinstance(cause, ConfigInvalid):
+        return str(cause)
+    if not isinstance(cause, ValidationError):
+        return f"rejected with {type(cause).__name__}"
+    lines = []
+    for each in cause.errors():
+        safe = each["type"] in get_args(ErrorType) and each.get("ctx", {}).keys() <= _SAFE_CONTEXT
+        reason = each["msg"] if safe else f"invalid value ({each['type']})"
+        lines.append(f"{_declared_path(each['loc'], schema)}: {reason}".removeprefix(": "))
+    return "; ".join(dict.fromkeys(lines))
+
+
+def _declared_path(location: tuple[int | str, ...], node: Node) -> str:
+    """Return the leading part of an error's location that consists of the model's own field names."""
+    if not location or not isinstance(node, Record):
+        return ""
+    name = next((name for name in node.fields if location[0] in (name, node.aliases.get(name))), None)
+    return "" if name is None else f"{name}/{_declared_path(location[1:], node.fields[name])}".removesuffix("/")
 
 
 def freeze(value: Any) -> Any:

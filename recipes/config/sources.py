@@ -6,8 +6,9 @@ import json
 import logging
 import os
 import tomllib
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields, is_dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,12 +19,17 @@ from coord.recipes.config.schema import (
     UNTYPED,
     OnUnknownField,
     Record,
+    as_record,
     build_model,
     check_round_trip,
     decode_fields,
     find_field,
     flatten,
+    is_path_segment,
+    nest,
     parent_paths,
+    schema_like,
+    schema_of,
 )
 
 logger = logging.getLogger("coord.config")
@@ -92,21 +98,102 @@ class Layers:
 
     def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the value and the source of each field, by path."""
-        values: dict[str, Any] = {}
-        origins: dict[str, str] = {}
         stored = Layer(STORED_ORIGIN, decode_fields(without_rollout(texts), self.schema, self._on_unknown))
-        for layer in (*self._below, stored):
-            for hidden in _hidden_paths(values, layer.values):
-                del values[hidden], origins[hidden]
-            values.update(layer.values)
-            origins.update(dict.fromkeys(layer.values, layer.origin))
+        values, origins = _stack((*self._below, stored), self.schema)
+        if defaults := _enclosing_defaults(values, self.schema):
+            values, origins = _stack((*defaults, *self._below, stored), self.schema)
         return values, origins
 
 
-def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any]) -> list[str]:
-    """Return the lower paths that a layer hides by replacing a record with a scalar, or a scalar with a record."""
+def _stack(layers: Iterable[Layer], schema: Record) -> tuple[dict[str, Any], dict[str, str]]:
+    values: dict[str, Any] = {}
+    origins: dict[str, str] = {}
+    for layer in layers:
+        for hidden in _hidden_paths(values, layer.values, schema):
+            del values[hidden], origins[hidden]
+        values.update(layer.values)
+        origins.update(dict.fromkeys(layer.values, layer.origin))
+    return values, origins
+
+
+def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any], schema: Record) -> list[str]:
+    """Return the lower paths that a layer hides: the parts of a value that it replaces, and scalars that get parts."""
     records = {parent for path in layer for parent in parent_paths(path)}
-    return [path for path in below if path in records or any(parent in layer for parent in parent_paths(path))]
+
+    def replaced(path: str) -> bool:
+        node = find_field(schema, path)
+        return layer[path] is None or not isinstance(node, Record) or node.is_map
+
+    return [
+        path
+        for path, value in below.items()
+        if (path in records and not isinstance(value, dict))
+        or any(parent in layer and replaced(parent) for parent in parent_paths(path))
+    ]
+
+
+def _enclosing_defaults(values: Mapping[str, Any], schema: Record) -> list[Layer]:
+    """Return the model's defaults for the maps and nested models of which only some parts are set, innermost first.
+
+    pydantic ignores the default of a field that has any value, so setting one part would reset the others.
+
+    Raises:
+        ConfigInvalid: If a default cannot be created.
+    """
+    layers = []
+    enclosing = {parent for path in values for parent in parent_paths(path)}
+    for path in sorted(enclosing - values.keys(), reverse=True):
+        node = find_field(schema, path)
+        if isinstance(node, Record) and node.default is not None:
+            try:
+                layers.append(
+                    Layer(MODEL_ORIGIN, flatten({path: _given_fields(node.default())}, schema, lambda _: None))
+                )
+            except Exception as error:  # a default factory may raise anything
+                raise ConfigInvalid(f"{path}: its default cannot be created: {error!r}") from error
+    return layers
+
+
+def _given_fields(default: Any) -> dict[str, Any]:
+    """Return the entries of a map, or the fields in which an instance differs from the defaults of its class."""
+    found = as_record(default) or {}
+    if is_dataclass(default):
+        return {
+            each.name: found[each.name]
+            for each in fields(default)
+            if found.get(each.name, each.default) is not each.default
+        }
+    given = None if hasattr(default, "root") else getattr(default, "model_fields_set", None)
+    return {name: value for name, value in found.items() if given is None or name in given}
+
+
+def schema_with_defaults(model: Any, defaults: Any) -> Record:
+    """Return the schema of a model. Without a model, the defaults give the types.
+
+    Raises:
+        UsageError: If the model or the defaults are invalid.
+    """
+    if model is not dict or defaults is None:
+        return schema_of(model)
+    try:
+        schema = schema_like(nest(read_defaults(defaults, UNTYPED).values))
+    except ConfigInvalid as error:
+        raise UsageError(f"defaults: {error}") from error
+    assert isinstance(schema, Record)
+    return schema
+
+
+def _document_fields(document: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
+    """Like `flatten`, but also split untyped mappings, so that a section of a file is merged with its defaults."""
+    found: dict[str, Any] = {}
+    for path, value in flatten(document, schema, on_unknown).items():
+        node = find_field(schema, path)
+        untyped = isinstance(node, Record) and node.is_map and node.entries is None
+        if untyped and isinstance(value, dict) and value and all(map(is_path_segment, value)):
+            found |= _document_fields({f"{path}/{name}": each for name, each in value.items()}, schema, on_unknown)
+        else:
+            found[path] = value
+    return found
 
 
 def read_layers(schema: Record, *sources: Any) -> tuple[Layer, ...]:
@@ -126,7 +213,7 @@ def read_defaults(defaults: Any, schema: Record) -> Layer:
         raise UsageError(f"defaults: the model has no field {path!r}")
 
     try:
-        return Layer("defaults", flatten(defaults, schema, refuse))
+        return Layer("defaults", _document_fields(defaults, schema, refuse))
     except ConfigInvalid as error:
         raise UsageError(f"defaults: {error}") from error
 
@@ -141,7 +228,7 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
     path = Path(file)
     found = load_file(path)
     try:
-        return Layer("file", flatten(found, schema, lambda name: logger.warning("%s: unknown field %r", path, name)))
+        return Layer("file", _document_fields(found, schema, partial(logger.warning, "%s: unknown field %r", path)))
     except (ConfigInvalid, UsageError) as error:
         raise ConfigInvalid(f"{path}: {error}") from error
 
@@ -198,6 +285,6 @@ def _variable_path(words: list[str], schema: Record) -> str | None:
     path: list[str] = []
     for word in words:
         node = find_field(schema, "/".join(path)) if path else schema
-        known = node.fields if isinstance(node, Record) and node is not UNTYPED else {}
+        known = node.fields if isinstance(node, Record) else {}
         path.append(next((name for name in known if name.lower() == word.lower()), word.lower()))
     return "/".join(path) if all(path) else None

@@ -9,12 +9,13 @@ from typing import Any, Final, Generic, TypeVar
 
 from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.errors import ConfigInvalid
+from coord.errors import ConfigInvalid, ConfigLost
 from coord.recipes._base.mirror import DiffMirror
 from coord.recipes.config.history import ConfigDifference
-from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, changed_fields
+from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
 from coord.recipes.config.rollout import Process, Rollout, parse_rollout, visible_texts
 from coord.recipes.config.sources import Layers
+from coord.recipes.config.update import clear_path
 
 logger = logging.getLogger("coord.config")
 T = TypeVar("T")
@@ -56,6 +57,7 @@ class ConfigState(Generic[T]):
         error: Why `items` are invalid and were not applied; None if they are valid.
         stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
         rollout: The rollout in progress, whether or not it includes this process.
+        kept: The raw values that the store has lost and that have not been stored again, by path.
     """
 
     value: T
@@ -68,10 +70,27 @@ class ConfigState(Generic[T]):
     error: ConfigInvalid | None = None
     stale: bool = False
     rollout: Rollout | None = None
+    kept: Texts = field(default_factory=dict)
+
+
+def over_kept(kept: Texts, stored: Texts) -> dict[str, str]:
+    """Lay stored values over those that are kept after a data loss."""
+    return {**_still_kept(kept, stored), **stored}
+
+
+def _still_kept(kept: Texts, stored: Texts) -> Texts:
+    remaining = dict(kept)
+    for path in stored if kept else ():
+        clear_path(remaining, path)
+    return remaining
 
 
 class ConfigMirror(DiffMirror[ConfigChange[T]]):
-    """Mirrors the keys of a configuration. An invalid state never replaces a valid one."""
+    """Mirrors the keys of a configuration. An invalid state never replaces a valid one.
+
+    A read that finds no values where there were some counts as data loss, and the values are kept. The cluster ID
+    cannot tell, because an emptied etcd keeps it. Only deletions that arrive through the watch restore the defaults.
+    """
 
     _reports_every_revision = True  # a writer waits for its revision even if the change is invisible to it
 
@@ -83,9 +102,22 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
         nothing: Any = None
         self.snapshot: ConfigState[T] = ConfigState(nothing, False, {}, {}, 0, {}, 0)
 
+    @property
+    def has_read(self) -> bool:
+        """False before the first read, and from a data loss until the next one."""
+        return bool(self.snapshot.stored_revision) and not self.history_lost
+
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[ConfigChange[T]]:
         """Replace the whole state with the keys at `revision`, and return the changes."""
-        return self._update_state({item.key: item for item in items}, revision)
+        found, before = {item.key: item for item in items}, self.snapshot
+        if self._keys.field_texts(found.values()):
+            return self._update_state(found, revision, {} if self.history_lost else before.kept)
+        return self._keep(before.texts, found, revision)
+
+    def _keep(self, texts: Texts, items: Mapping[bytes, KeyValue], revision: int) -> list[ConfigChange[T]]:
+        if texts and not self.snapshot.kept:
+            logger.error("%s", lost_values_error(self._keys, texts))
+        return self._update_state(items, revision, texts)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ConfigChange[T]]:
         """Apply the events of one revision, and return the changes."""
@@ -94,12 +126,13 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
             items.pop(event.item.key, None)
             if event.kind is EventKind.PUT:
                 items[event.item.key] = event.item
-        return self._update_state(items, revision)
+        return self._update_state(items, revision, self.snapshot.kept)
 
-    def _update_state(self, items: Mapping[bytes, KeyValue], revision: int) -> list[ConfigChange[T]]:
+    def _update_state(self, items: Mapping[bytes, KeyValue], revision: int, kept: Texts) -> list[ConfigChange[T]]:
         before = self.snapshot
         stored = self._keys.field_texts(items.values())
-        texts, rollout = visible_texts(self._process, stored), parse_rollout(stored.get(ROLLOUT_PATH))
+        kept = _still_kept(kept, stored)
+        texts, rollout = visible_texts(self._process, {**kept, **stored}), parse_rollout(stored.get(ROLLOUT_PATH))
         if rollout is None and ROLLOUT_PATH in stored:
             rollout_key = self._keys.field_key(ROLLOUT_PATH)
             if before.stored_revision < items[rollout_key].mod_revision:
@@ -109,13 +142,15 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
         except ConfigInvalid as error:
             refusal = ConfigInvalid(str(error), revision=revision)
             refusal.__cause__ = error.__cause__
-            self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, rollout=rollout)
+            self.snapshot = replace(
+                before, items=items, stored_revision=revision, error=refusal, rollout=rollout, kept=kept
+            )
             if before.error is None or str(before.error) != str(error):
                 prefix = self._keys.prefix.decode(errors="replace")
                 logger.error("the configuration %r is invalid and was not applied: %s", prefix, error)
         else:
             self.snapshot = ConfigState(
-                built.value, True, texts, built.origins, revision, items, revision, rollout=rollout
+                built.value, True, texts, built.origins, revision, items, revision, rollout=rollout, kept=kept
             )
         return self.diff(before, self.snapshot)
 
@@ -125,10 +160,20 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
         Raises:
             ConfigInvalid: If it no longer matches the model.
         """
-        texts = {str(path): str(text) for path, text in state.items()}
+        texts = _saved_texts(state)
         built, stored = self._layers.build(texts), self.snapshot
         restored = replace(stored, value=built.value, texts=texts, origins=built.origins, revision=revision)
         self.snapshot = replace(restored, valid=True, stale=True)
+
+    def keep_saved(self, state: Any, _revision: int) -> None:
+        """Use the values of the cache file in place of an empty store.
+
+        Raises:
+            ConfigInvalid: If they no longer match the model.
+        """
+        if texts := _saved_texts(state):
+            self._layers.build(texts)
+            self._keep(texts, self.snapshot.items, self.snapshot.stored_revision)
 
     def diff(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[ConfigChange[T]]:
         """Return the change between two states, if any. Without a valid earlier state, all fields count as changed."""
@@ -137,9 +182,25 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
         if before is None or not before.valid:
             return [ConfigChange(None, after.value, tuple(sorted(after.texts)), after.stored_revision, after.error)]
         fields = changed_fields(before.texts, after.texts)
-        if not fields and str(before.error) == str(after.error):
+        if not fields and (str(before.error) == str(after.error) or (after.kept and not before.kept)):
             return []
         return [ConfigChange(before.value, after.value, fields, after.stored_revision, after.error)]
+
+
+def _saved_texts(state: Any) -> dict[str, str]:
+    return {str(path): str(text) for path, text in state.items()}
+
+
+def lost_values_error(keys: KeyRanges, kept: Texts) -> ConfigLost:
+    """Return the error that names the kept fields."""
+    fields = tuple(sorted(kept))
+    return ConfigLost(
+        f"the store has lost the configuration {keys.prefix.decode(errors='replace')!r}; this process keeps its last "
+        f"values of {', '.join(fields)}. Store them again with `coord config set` or "
+        "config.update_stored(config.kept). To accept the defaults instead, delete the cache file, if there is one, "
+        "and restart the process.",
+        fields=fields,
+    )
 
 
 # --- Calling on_change

@@ -11,6 +11,7 @@ own entry in the history before it retries. A duplicate or delayed request there
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -22,7 +23,6 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes.config.history import ChangeMetadata, encode_entry, is_written_by, parse_entry
 from coord.recipes.config.keys import KeyRanges, changed_fields
 from coord.recipes.config.schema import (
-    UNTYPED,
     Record,
     encode,
     find_field,
@@ -68,11 +68,11 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
         UsageError: If a value cannot be stored.
     """
     after = dict(texts)
-    for path, value in changes.items():
+    for path, value in sorted(changes.items()):  # a map comes before its entries
         node = find_field(schema, path)
-        if isinstance(node, Record) and node is not UNTYPED and value == {}:
+        if isinstance(node, Record) and not node.is_map and value == {}:
             continue  # none of its fields has changed
-        _clear_path(after, path, schema)
+        clear_path(after, path)
         if not isinstance(value, Default):
             after[path] = encode(value, leaf_at(schema, path), path)
     return after
@@ -81,32 +81,54 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
 def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
     """Apply verbatim changes to the raw values. None deletes a field.
 
+    As in `apply_changes`, a map replaces the keys below it, and an entry is taken out of a stored map. But a scalar
+    other than null neither replaces fields nor is replaced by them: without the model, that is probably a mistake, and
+    validation rejects the result.
+
     Raises:
         UsageError: If a path or a value is invalid.
     """
     for path, text in changes.items():
         if not (isinstance(path, str) and all(path.split("/")) and isinstance(text, str | None)):
             raise UsageError(f"expected a field path with a str or None, got {path!r}: {text!r}")
-    return {path: text for path, text in {**texts, **changes}.items() if text is not None}
+    after = dict(texts)
+    for path, text in changes.items():
+        if text is None or isinstance(json_or_text(text), dict | None):
+            _remove_keys(after, path)
+        for parent in parent_paths(path):
+            if (
+                parent in after
+                and not _remove_entry(after, parent, path)
+                and after[parent] == "null"
+                and text is not None
+            ):
+                del after[parent]
+    return after | {path: text for path, text in changes.items() if text is not None}
 
 
-def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
-    """Remove everything at and below a path. An enclosing record stored as one JSON object is split into fields."""
+def clear_path(texts: dict[str, str], path: str) -> None:
+    """Make room for a new value: remove everything at and below a path, and any scalar above it."""
+    _remove_keys(texts, path)
+    for parent in parent_paths(path):
+        if parent in texts and not _remove_entry(texts, parent, path):
+            del texts[parent]
+
+
+def _remove_keys(texts: dict[str, str], path: str) -> None:
     for stored in [each for each in texts if each == path or each.startswith(path + "/")]:
         del texts[stored]
-    for parent in parent_paths(path):
-        if parent not in texts:
-            continue
-        value = json_or_text(texts.pop(parent))
-        if not isinstance(value, dict):
-            continue  # a scalar is replaced by fields
-        try:
-            parts = flatten({parent: value}, schema, lambda _: None)
-        except (UsageError, ConfigInvalid):
-            continue  # the old value was invalid and is replaced by valid fields
-        for part, value in parts.items():
-            if part not in (path, parent) and not part.startswith(path + "/"):
-                texts.setdefault(part, encode(value, leaf_at(schema, part), part))
+
+
+def _remove_entry(texts: dict[str, str], parent: str, path: str) -> bool:
+    """Remove a path from the JSON object that is stored at one of its parents. Return False if that is no object."""
+    whole = node = json_or_text(texts[parent])
+    *names, last = path.removeprefix(parent + "/").split("/")
+    for name in names:
+        node = node.get(name) if isinstance(node, dict) else None
+    if isinstance(node, dict) and last in node:
+        del node[last]
+        texts[parent] = json.dumps(whole, ensure_ascii=False, separators=(",", ":"))
+    return isinstance(whole, dict)
 
 
 # --- Reading and updating the stored configuration

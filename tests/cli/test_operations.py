@@ -12,11 +12,14 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 from subprocess import TimeoutExpired
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 import coord
 from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
 from tests.cli.test_main import run
+from tests.recipes.config.test_round_trip import JSON, MAPS
 from tests.support.waiting import PATIENCE, until
 
 
@@ -125,6 +128,29 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
     file.write_text(cli("config", "export", "/from/", "--format", suffix)[1], encoding="utf-8")
     assert cli("config", "apply", "/to/", str(file))[0] == 0
     assert client.config("/to/").stored().texts == texts
+
+
+@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(value=MAPS, other=JSON, suffix=st.sampled_from(["yaml", "json", "toml"]))
+def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, client, tmp_path, value, other, suffix):
+    config, file = client.config("/app/"), tmp_path / f"app.{suffix}"
+    written = config.update(value=value, other=other)
+    file.write_text(cli("config", "export", "/app/", "--format", suffix)[1], encoding="utf-8")
+    for undo in (("rollback", "/app/", str(written.revision)), ("apply", "/app/", str(file), "--prune")):
+        assert cli("config", "set", "/app/", "value/a=edited")[0] == 0
+        assert config.update({}).new == {"value": {**value, "a": "edited"}, "other": other}
+        assert cli("config", *undo)[0] == 0
+        assert config.update({}).new == {"value": value, "other": other}
+
+
+def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_path):
+    file = tmp_path / "app.yaml"
+    file.write_text("limits: {/api/orders: 5, ann: 1}")
+    assert cli("config", "apply", "/app/", str(file))[0] == 0
+    assert cli("config", "get", "/app/", "limits/ann")[:2] == (0, "1\n")
+    assert cli("config", "set", "/app/", "--unset", "limits/ann")[0] == 0
+    assert cli("config", "get", "/app/", "limits/ann")[0] == 1
+    assert client.config("/app/").stored().texts == {"limits": '{"/api/orders":5}'}
 
 
 def test_apply_deletes_only_with_prune_and_keeps_the_rollout(cli, client, tmp_path):

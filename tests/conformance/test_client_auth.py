@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
+import coord
 from coord._client._blocking.connection.connection import Connection
 from coord._client.http2.transport_threads import Pool
 from coord._core.model import Access, LeaseState, Permission
@@ -64,6 +66,22 @@ def tokens_fetched(f: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> 
         patched.setattr(Connection, "_exchange", counted)
         f()
     return len(fetched)
+
+
+def test_a_configuration_needs_no_access_to_reports(guarded: ServerProcess, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "coord.config")
+    with (
+        coord.connect(guarded.endpoint, user="root", password="secret") as root,
+        coord.connect(guarded.endpoint, user="reader", password="r") as reader,
+        reader.config("r/app/") as config,
+    ):
+        until(lambda: caplog.text.count("is not published") == 2, "publishing has been refused")
+        root.config("r/app/").update(level="debug")
+        until(lambda: config.current == {"level": "debug"}, "the change has arrived")
+        assert (config.error, reader._backend.keeper.live(10)) == (None, None)
+        assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
+        root.delete("r/app/level")
+    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
 def test_user_in_the_arguments_and_in_the_url(guarded: ServerProcess, kind: str, prefix: bytes) -> None:

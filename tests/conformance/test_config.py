@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import subprocess
 import threading
 from collections.abc import Callable
@@ -66,8 +67,8 @@ def test_etcdctl_reads_and_writes_it(
     server: ServerProcess, prefix: bytes, client: coord.Client, etcdctl: Callable[..., list[str]]
 ) -> None:
     with client.config("/app/") as config:
-        config.update(level="debug", db={"port": 5})
-        for path, text in (("level", "debug"), ("db/port", "5")):
+        config.update({"level": "debug", "db/port": 5, "keys": {"a": 1}})
+        for path, text in (("level", "debug"), ("db/port", "5"), ("keys", '{"a":1}')):
             words = etcdctl("get", "--print-value-only", f"{prefix.decode()}/app/{path}")
             assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == text + "\n"
         words = etcdctl("put", f"{prefix.decode()}/app/db/port", "6")
@@ -118,6 +119,40 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
             assert config.update(level=5, timeout=PATIENCE).new == Settings(5)
         with pytest.raises(coord.ClosedError):
             _ = config.current
+
+
+def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..., ServerProcess]) -> None:
+    server = fresh_server()
+    with (
+        coord.connect(server.endpoint, timeout=PATIENCE) as client,
+        client.config("/app/", Settings) as config,
+        client.discover("s") as view,
+    ):
+        config.update(level=1, twin=2)
+        client.put("coord/services/s/a", '{"address": "a:1", "ttl": 3600}')
+        view.pick(timeout=PATIENCE)
+        server.stop()
+        shutil.rmtree(server.data_dir)
+        server.start()
+        until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
+        assert (config.current, view.pick().address) == (Settings(1, 2), "a:1")
+        until(lambda: any(each.check == "config" for each in client.doctor()), "doctor reports it")
+        config.update_stored(config.kept)
+        assert (config.error, config.stored().texts) == (None, {"level": "1", "twin": "2"})
+
+
+def test_another_process_publishes_the_schema_again(client: coord.Client, other: coord.Client) -> None:
+    def leases() -> list[int]:
+        return [item.lease for item in other.range("coord/config-schemas/", prefix=True).items]
+
+    with client.config("/app/", Settings) as first:
+        until(leases, "the schema is published")
+        (lease,) = leases()
+        with other.config("/app/", Settings) as second:
+            until(lambda: len(second.status().processes) == 2, "both have reported")
+            assert leases() == [lease]
+            first.close()
+            until(lambda: leases() not in ([], [lease]), "the schema is published again")
 
 
 def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
+import pydantic
 import pytest
 
 import coord
@@ -90,6 +92,79 @@ def test_mistakes_are_reported(run: Run, client: coord.Client, words: tuple[str,
     ended, _, reported = run(*words)
     assert (ended, says in reported) == (code, True), reported
     assert client.range("", prefix=True).items == ()
+
+
+class OldModel(pydantic.BaseModel):
+    workers: int = pydantic.Field(4, le=16)
+    token: str = ""
+
+    @pydantic.field_validator("token")
+    @classmethod
+    def _check_token(cls, token: str) -> str:
+        if token == "hunter2":
+            raise ValueError(f"{token} is too weak")
+        return token
+
+
+class NewModel(pydantic.BaseModel):
+    workers: int = 4
+    token: str = ""
+    region: str = ""
+
+
+def published(client: coord.Client) -> tuple[int, ...]:
+    return tuple(client.range(f"coord/config-{kind}/", prefix=True).count for kind in ("status", "schemas"))
+
+
+def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client, tmp_path: Path) -> None:
+    unchecked = run("set", "/app/", "workers=32")[1].split()[-1]
+    run("set", "/app/", "workers=8")
+    (file := tmp_path / "app.toml").write_text("workers = 32")
+    with client.config("/app/", NewModel, author="new-1"):
+        with client.config("/app/", OldModel, author="old-1"), client.config("/app/", OldModel, author="old-2"):
+            until(lambda: published(client) == (3, 2), "the processes have reported")
+            for command, argument in (("set", "workers=32"), ("apply", str(file)), ("rollback", unchecked)):
+                code, _, reported = run(command, "/app/", argument)
+                assert code == 1
+                assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in reported
+            assert run("get", "/app/")[1] == "workers=8\n"
+            assert run("set", "/app/", "region=eu")[::2] == (0, "")
+            assert run("set", "/app/", "wokers=1")[::2] == (
+                0,
+                "coord config: warning: no running process has a field wokers\n",
+            )
+            assert run("set", "/app/", "workers=32", "--force")[0] == 0
+        until(lambda: published(client) == (1, 1), "the old version has stopped")
+        assert run("set", "/app/", "workers=64")[::2] == (0, "")
+
+
+def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
+    with (
+        client.config("/app/", OldModel, author="old"),
+        client.config("/app/", NewModel, author="new") as new,
+        client.config("/app/", report=False),
+    ):
+        until(lambda: published(client) == (2, 2), "the processes have reported")
+        assert run("set", "/app/", "workers=5", "--wait")[::2] == (
+            0,
+            "coord config: applied by 2 of 2 running processes\n",
+        )
+        assert new.current.workers == 5
+        code, _, reported = run("set", "/app/", "token=hunter2", "--wait")
+        assert (code, "rejected by old: token: invalid value" in reported) == (1, True)
+        assert [line.split()[0:3:2] for line in run("status", "/app/")[1].splitlines()[1:]] == [
+            ["new", "applied"],
+            ["old", "rejected"],
+        ]
+        assert [each.message for each in client.doctor() if each.check == "config"] == [
+            "rejected by old: token: invalid value (value_error)"
+        ]
+        assert new.revision == new.status().revision, "reports do not wake followers"
+        report = client.range("coord/config-status/", prefix=True).items[0]
+    until(lambda: published(client) == (0, 0), "the processes have stopped")
+    client.put(report.key, report.value)
+    code, _, reported = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
+    assert (code, "timed out waiting for" in reported, "no schema is published" in reported) == (1, True, True)
 
 
 def test_a_staged_roll_out(run: Run, client: coord.Client) -> None:

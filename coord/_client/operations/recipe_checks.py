@@ -1,4 +1,4 @@
-"""Checks locks, queues, periodic jobs and services."""
+"""Checks locks, queues, periodic jobs, services and configurations."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from coord._client.operations.findings import Finding
+from coord.recipes.config.checks import describe_processes
+from coord.recipes.config.reports import ProcessStatus
 from coord.recipes.jobs.control import PeriodicJobStatus
 from coord.recipes.jobs.runs import RunOutcome
 from coord.recipes.locks.graph import LockGraph
@@ -64,6 +66,19 @@ def check_service(name: str, instances: Sequence[Instance]) -> Iterator[Finding]
         message = f"no instance is available ({len(instances)} registered, {drained} drained)"
         advice = f"See the drains with {_command('drain list', name)}." if drained else "Check the instances' health."
         yield Finding("warning", "availability", "service", name, message, advice)
+
+
+def check_config(prefix: str, processes: Sequence[ProcessStatus]) -> Iterator[Finding]:
+    """Report the processes that have rejected a configuration, or that keep values which the store has lost."""
+    for error in sorted({each.error for each in processes if each.rejected}):
+        names = describe_processes([each.name for each in processes if each.error == error])
+        advice = f"New processes will not start. Correct the value, or see {_command('config history', prefix)}."
+        yield Finding("error", "config", "config", prefix, f"rejected by {names}: {error}", advice)
+    if keeping := [each for each in processes if each.kept]:
+        fields = ", ".join(sorted({path for each in keeping for path in each.kept}))
+        message = f"the store has lost {fields}; kept by {describe_processes([each.name for each in keeping])}"
+        advice = f"New processes will use the defaults. Store the values again with {_command('config set', prefix)}."
+        yield Finding("error", "config", "config", prefix, message, advice)
 
 
 def _command(verb: str, name: str) -> str:

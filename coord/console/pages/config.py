@@ -9,7 +9,7 @@ from coord.console.commands import Command
 from coord.console.formatting import to_bytes
 from coord.console.masking import MASK, clip, preview
 from coord.console.page import Action, Field, PageRequest, Prompt
-from coord.errors import ConfigConflict, RevisionNotFound, UsageError
+from coord.errors import ConfigConflict, ConfigInvalid, RevisionNotFound, UsageError
 from coord.types import StoredConfig
 
 _MAX_FIELDS: Final = 10_000
@@ -75,10 +75,11 @@ async def _edit(page: PageRequest) -> Prompt:
 
 async def _confirm_save(page: PageRequest) -> Prompt:
     stored, prefix, name, value = await _stored(page), page.text("name"), page.text("field"), page.params.get("value")
+    if stored.texts.get(name) == value:
+        raise UsageError("the field already has this value")
     before = {name: stored.texts[name]} if name in stored.texts else {}
     diff = _diff(page, before, {} if value is None else {name: value}, 5000)
-    if not diff:
-        raise UsageError("the field already has this value")
+    below = sorted(path for path in stored.texts if path.startswith(name + "/"))
     command: Command | None = None  # the command line cannot set a field whose name contains "="
     if value is None:
         command = Command("config set", [prefix], [f"--unset={name}"])
@@ -87,11 +88,27 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     return Prompt(
         f"Change {clip(prefix)}?",
         "Save",
-        text="Running programs pick this up immediately. They ignore values that do not match their model.",
+        text="Running programs pick this up immediately." + " The fields below it are replaced:" * bool(below),
+        items=[clip(path) for path in below[:_MAX_DIFF]],
+        warning=await _check(page, {name: value}),
         diff=diff,
         command=command,
         state={"revision": page.number("revision") or stored.revision},
     )
+
+
+async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
+    """Check values against the schemas of the running processes, and return any warnings."""
+    try:
+        warnings = await page.client.config(page.text("name")).check(texts)
+    except ConfigInvalid as error:
+        raise ConfigInvalid(f"{clip(error, 1000)}. To write it anyway, use the coord command with --force.") from error
+    return f"Warning: {clip('; '.join(warnings), 1000)}." if warnings else ""
+
+
+async def _check_rollback(page: PageRequest) -> str:
+    differences = await page.client.config(page.text("name")).diff(page.number("to"))
+    return await _check(page, {each.field: each.before for each in differences})
 
 
 async def _save(page: PageRequest) -> str:
@@ -101,6 +118,7 @@ async def _save(page: PageRequest) -> str:
 
 async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
     found = page.client.config(page.text("name"), author=page.author)
+    await _check(page, texts)
     try:
         return (await found.update_stored(texts, if_revision=page.number("revision"))).revision
     except ConfigConflict as error:
@@ -122,6 +140,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
         f"Roll back to revision {target}?",
         "Roll back",
         text="The rollback is recorded as a new change, so it can be undone.",
+        warning=await _check_rollback(page),
         diff=_diff(page, stored.texts, entry.texts, 1000),
         command=Command("config rollback", [page.text("name"), str(target)]),
         state={"revision": stored.revision},
@@ -130,6 +149,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
 
 async def _rollback(page: PageRequest) -> str:
     found = page.client.config(page.text("name"), author=page.author)
+    await _check_rollback(page)
     try:
         await found.rollback(page.number("to"), if_revision=page.number("revision"))
     except ConfigConflict as error:

@@ -234,6 +234,26 @@ with coord.connect(endpoint) as client, client.register("followed", "here"), cli
     )
 
 
+def test_a_child_gets_the_changes_from_before_its_first_use(forked_server: ServerProcess) -> None:
+    run(
+        forked_server,
+        """
+import coord, queue
+
+changes = queue.SimpleQueue()
+with coord.connect(endpoint) as client, client.config("missed-config/", on_change=changes.put) as config:
+    def look():
+        client.put("missed-config/level", "debug")
+        assert config.current == {"level": "debug"}
+        change = changes.get(timeout=20)
+        assert (change.old, change.fields) == ({}, ("level",))
+        client.close()
+
+    check(forked(look))
+""",
+    )
+
+
 def test_a_child_keeps_the_values_of_its_parent_until_there_are_others(forked_server: ServerProcess) -> None:
     run(
         forked_server,

@@ -59,7 +59,7 @@ class Stepped(Config[Any]):
 
 
 def config(client: Client, model: Any = Settings, on_change: Any = None, **options: Any) -> Config[Any]:
-    return Stepped(client, "/app", model, on_change=on_change, **options)
+    return Stepped(client, "/app", model, on_change=on_change, report=False, **options)
 
 
 def key_ranges() -> KeyRanges:

@@ -26,7 +26,7 @@ def changed(texts: Mapping[str, str], changes: Any, model: Any = dict, current: 
 
 def test_fields_are_changed_one_by_one() -> None:
     texts = {"db/host": "a", "db/port": "1", "x": "2"}
-    assert changed(texts, {"db": {"port": 3}}) == {"db/host": "a", "db/port": "3", "x": "2"}
+    assert changed(texts, {"db": {"port": 3}}, Everything) == {"db/host": "a", "db/port": "3", "x": "2"}
     assert changed(texts, {"db/port": 3}, Everything) == {"db/host": "a", "db/port": "3", "x": "2"}
     assert changed(texts, {"db": Db("b", Port(4))}, Everything) == {"db/host": "b", "db/port": "4", "x": "2"}
 
@@ -39,15 +39,14 @@ def test_default_removes_a_field() -> None:
 
 def test_a_value_replaces_a_record_and_the_other_way_round() -> None:
     assert changed({"db/host": "a"}, {"db": 5}) == {"db": "5"}
-    assert changed({"db": "5"}, {"db": {"host": "a"}}) == {"db/host": "a"}
+    assert changed({"db": "5"}, {"db/host": "a"}) == {"db/host": "a"}
     assert changed({}, {"db": {}}) == {"db": "{}"}
-    assert changed({"db": "{}"}, {"db": {"host": "a"}}) == {"db/host": "a"}
 
 
-def test_a_json_object_becomes_single_fields_when_one_changes() -> None:
+def test_a_field_that_changes_is_taken_out_of_a_json_object() -> None:
     texts = {"db": '{"host":"a","port":1}'}
-    assert changed(texts, {"db/port": DEFAULT}, Everything) == {"db/host": "a"}
-    assert changed(texts, {"db/port": 2}) == {"db/host": "a", "db/port": "2"}
+    assert changed(texts, {"db/port": DEFAULT}, Everything) == {"db": '{"host":"a"}'}
+    assert changed(texts, {"db/port": 2}) == {"db": '{"host":"a"}', "db/port": "2"}
     assert changed(texts, {"db": {}}, Everything) == texts
 
 

@@ -2,6 +2,8 @@
 
 import dataclasses
 import os
+import sys
+import typing
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import PurePosixPath
@@ -88,6 +90,101 @@ def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any
         assert not isinstance(value, str)
     else:
         assert dict(current)["value"] == value
+
+
+NAMES = st.sampled_from(["a", "b", "", "/api/orders", "a/b"]) | st.text(max_size=3)
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | FLOATS | TEXT,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES, inner, max_size=3),
+    max_leaves=6,
+)
+MAPS = st.dictionaries(NAMES, JSON, max_size=3)
+
+
+@pytest.mark.parametrize("model", [dict, model_of("dataclass", dict[str, Any])])
+@settings(max_examples=40, deadline=None)
+@given(maps=st.lists(MAPS, min_size=1, max_size=3), entry=JSON)
+def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[dict[str, Any]], entry: Any) -> None:
+    server = Place()
+
+    def read() -> Any:
+        with config(Client(server, 2), model, defaults={"value": {"revoked": None}}) as reader:
+            return reader.current["value"] if model is dict else reader.current.value
+
+    writer = config(Client(server, 1), model)
+    for value in maps:
+        writer.update(value=value)
+        assert read() == value
+        writer.update({"value/a": entry})
+        assert read() == {**value, "a": entry}
+    writer.update(value={"a": 1, "b": 2})
+    writer.update_stored({"value/b": None, "value/c": "3"})
+    assert read() == {"a": 1, "c": 3}
+    writer.update_stored({"value": '{"/": 4}'})
+    assert read() == {"/": 4}
+
+
+def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
+    class Model(pydantic.BaseModel):
+        db: Db = Db("primary")
+        replica: PydanticDb = pydantic.Field(default_factory=lambda: PydanticDb(host="replica"))
+        keys: dict[str, str] = {"ann": "1"}
+
+    current = read_back(Model, {"db": {"port": 1}, "replica/port": 2, "keys/bob": "2"})
+    assert (current.db.host, current.replica.host, current.keys) == ("primary", "replica", {"ann": "1", "bob": "2"})
+
+
+@settings(max_examples=80, deadline=None)
+@given(data=st.data())
+def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
+    values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
+    value, server = data.draw(values | st.none()), Place()
+    defaults = {"value": data.draw(values)}
+    config(Client(server, 1), dict, defaults=defaults).update(value=value)
+    with config(Client(server, 2), dict, defaults=defaults) as reader:
+        assert reader.current == {"value": value}
+
+
+@pytest.mark.parametrize(
+    ("default", "text", "value"),
+    [
+        (True, "False", False),
+        ("1.9", "1.10", "1.10"),
+        ("", '"5"', "5"),
+        (4, "1.5", 1.5),
+        (None, "1.10", 1.1),
+        ({"port": 1}, '{"port": "2"}', {"port": 2}),
+        (4, "eight", ConfigInvalid),
+        (True, "perhaps", ConfigInvalid),
+        ([], "a,b", ConfigInvalid),
+        ({"port": 1}, "5", ConfigInvalid),
+    ],
+)
+@pytest.mark.parametrize("source", ["store", "environment"])
+def test_text_is_parsed_as_the_type_of_the_default(
+    monkeypatch: pytest.MonkeyPatch, source: str, default: Any, text: str, value: Any
+) -> None:
+    server = Place()
+    if source == "store":
+        server.server.put(b"/app/value", text.encode())
+    else:
+        monkeypatch.setenv("APP_VALUE", text)
+    reader = config(Client(server, 1), dict, defaults={"value": default}, env_prefix="APP_")
+    if value is ConfigInvalid:
+        with pytest.raises(ConfigInvalid, match=r"^value: Input should be"):
+            reader.open()
+    else:
+        with reader:
+            assert repr(reader.current) == repr({"value": value})
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="pydantic accepts typing.TypedDict")
+def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
+    class Model(typing.TypedDict):
+        level: int
+
+    with pytest.raises(UsageError, match=r"use `typing_extensions\.TypedDict`"):
+        config(Client(Place(), 1), Model)
 
 
 def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:

@@ -20,7 +20,7 @@ from coord._client.operations.cluster_checks import (
 )
 from coord._client.operations.doctor import SEVERITIES, SLOW_READ_SECONDS
 from coord._client.operations.findings import Finding
-from coord._client.operations.recipe_checks import check_job, check_locks, check_queue, check_service
+from coord._client.operations.recipe_checks import check_config, check_job, check_locks, check_queue, check_service
 from coord._client.settings import Settings
 from coord._client.tls import Tls
 from coord._core.coroutines import run_blocking
@@ -31,9 +31,11 @@ from coord._wire import convert, methods
 from coord.errors import Compacted, CoordError, HistoryLost, PermissionDenied, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking.jobs.control import PeriodicJob
 from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.registry.discover import instances
+from coord.recipes.config.reports import read_all_reports
 from coord.recipes.locks.graph import LockGraph
 
 
@@ -156,3 +158,6 @@ class Doctor:
             services[instance.service].append(instance)
         for name, registered in services.items():
             self._findings += check_service(name, registered)
+        reports = run_blocking(read_all_reports(Retrier(client._backend, client_deadline(client, DEFAULT))))
+        for prefix, processes in reports.items():
+            self._findings += check_config(prefix, processes)

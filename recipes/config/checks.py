@@ -1,0 +1,129 @@
+"""Checks raw values against the JSON Schemas that the running processes have published.
+
+A process converts what it reads: ``False`` is a valid bool, and ``30`` a valid timedelta. A schema is therefore
+translated back to a pydantic validator, instead of being given to a JSON Schema validator.
+
+Schemas are untrusted. Only the keywords that json_schema.py writes are used. In particular, ``pattern`` and ``$ref``
+are ignored, and a malformed schema refuses nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from coord.errors import ConfigInvalid
+from coord.recipes._base.records import none_if_invalid
+from coord.recipes.config.json_schema import FORMATS, LIMITS, TYPES, entry_digest
+from coord.recipes.config.schema import Leaf, decode
+
+MAX_NAMES: Final = 5
+"""The number of processes that a message names."""
+
+Published = Sequence[tuple[Any, Sequence[str]]]
+"""Each schema, or None if it is missing, with the names of the processes that use it."""
+
+
+def check_texts(texts: Mapping[str, str], published: Published) -> list[str]:
+    """Return warnings about raw values.
+
+    Raises:
+        ConfigInvalid: If a process is certain to reject one of them.
+    """
+    unchecked = [name for schema, names in published if schema is None for name in names]
+    warnings = [f"not checked for {describe_processes(unchecked)}: no schema is published"] if unchecked else []
+    problems: dict[str, list[str]] = defaultdict(list)
+    for path, text in sorted(texts.items()):
+        known = [(found, names) for schema, names in published if (found := _field_schema(schema, path)) is not None]
+        if published and not known and not unchecked:
+            warnings.append(f"no running process has a field {path}")
+        for found, names in known:
+            if problem := _problem(found, text):
+                problems[f"{path}: {problem}"] += names
+    if problems:
+        lines = (f"{problem} (for {describe_processes(names)})" for problem, names in problems.items())
+        raise ConfigInvalid("; ".join(lines))
+    return warnings
+
+
+def describe_processes(names: Sequence[str]) -> str:
+    """List the first few names."""
+    listed = ", ".join(sorted(names)[:MAX_NAMES])
+    return listed if len(names) <= MAX_NAMES else f"{listed} and {len(names) - MAX_NAMES} more"
+
+
+@none_if_invalid
+def _field_schema(schema: Any, path: str) -> Any:
+    """Return the schema of a field: None if it is unknown, False if unknown fields are rejected."""
+    for name in path.split("/"):
+        if schema is False or schema == {}:
+            break
+        parent = schema["anyOf"][0] if _is_nullable(schema) else schema
+        other = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
+        schema = parent.get("properties", {}).get(name, other)
+    return schema
+
+
+def _is_nullable(schema: Any) -> bool:
+    return bool(schema.get("anyOf", [])[1:] == [{"type": "null"}])
+
+
+@none_if_invalid
+def _problem(schema: Any, text: str) -> str | None:
+    """Return why a process with this schema rejects the text, or None if it may accept it."""
+    from pydantic_core import SchemaError, SchemaValidator, ValidationError
+
+    if schema is False:
+        return "no such field"
+    value = decode(text, Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema)))
+    try:
+        SchemaValidator(_core_schema(schema)).validate_json(json.dumps(value))
+    except SchemaError:
+        return None
+    except ValidationError as error:
+        return error.errors()[0]["msg"]
+    return None
+
+
+def _core_schema(schema: Any) -> Any:
+    """Translate a JSON Schema to a pydantic core schema."""
+    if _is_nullable(schema):
+        return {"type": "nullable", "schema": _core_schema(schema["anyOf"][0])}
+    if "anyOf" in schema:
+        return {"type": "union", "choices": [_core_schema(each) for each in schema["anyOf"]]}
+    if "enum" in schema:
+        return _choice(schema["enum"])
+    if schema.get("type") == "array":
+        return {"type": "list", "items_schema": _core_schema(schema.get("items", {}))}
+    if schema.get("type") == "object":
+        return _object(schema)
+    if "format" in schema:
+        kind = _pydantic_name(FORMATS, schema["format"])
+        return {"type": kind, "allow_inf_nan": True} if kind == "decimal" else {"type": kind}
+    limits = {name: schema[keyword] for name, keyword in LIMITS.items() if keyword in schema}
+    return {"type": _pydantic_name(TYPES, schema.get("type")), **limits}
+
+
+def _pydantic_name(table: Mapping[str, str], keyword: object) -> str:
+    return next((name for name, each in table.items() if each == keyword), "any")
+
+
+def _choice(values: Any) -> Any:
+    literal = {"type": "literal", "expected": values}
+    if all(isinstance(each, str) for each in values):
+        return literal
+    if all(isinstance(each, int) for each in values):
+        return {"type": "chain", "steps": [{"type": "int"}, literal]}  # an IntEnum also accepts "1"
+    return {"type": "any"}
+
+
+def _object(schema: Any) -> Any:
+    # No field is required, since a process may get it from another source.
+    fields = {
+        name: {"type": "typed-dict-field", "schema": _core_schema(each), "required": False}
+        for name, each in schema.get("properties", {}).items()
+    }
+    others = _core_schema(schema.get("additionalProperties") or {})
+    return {"type": "typed-dict", "fields": fields, "extra_behavior": "allow", "extras_schema": others}

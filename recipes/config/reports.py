@@ -1,0 +1,261 @@
+"""Reports of running processes: the revision that each has applied, and the schemas of their models.
+
+Each process keeps one report on its lease. Processes with the same model share one schema key, which is on the lease of
+one of them. These keys are outside the configuration and its history, so they wake no follower and fail no update.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+import secrets
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from hashlib import blake2b
+from typing import Any, Final
+from urllib.parse import unquote
+
+from coord._core.backend import Backend, Declared
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord._core.waiting import AsyncMailbox
+from coord.errors import CallTimeout, RequestRefused, UsageError
+from coord.ops import Get
+from coord.recipes._base.keys import ROOT, all_of, own_range
+from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.records import encode_json, none_if_invalid
+from coord.recipes._base.retry import Retrier, read_keys
+from coord.recipes._base.view import FollowTask
+from coord.recipes.config.checks import Published
+from coord.recipes.config.schema import Record, describe_rejection
+from coord.recipes.config.state import ConfigMirror, ConfigState
+
+logger = logging.getLogger("coord.config")
+
+REPORTS: Final = b"config-status"
+SCHEMAS: Final = b"config-schemas"
+
+TTL: Final = 10
+"""The default TTL of other recipes, so that a process needs no additional lease."""
+
+DELAY_SECONDS: Final = (0.25, 1.0)
+"""The range of the random delay before a write that all processes have a reason to send at the same time.
+
+Without it, the first reports would compete with the delivery of the change to the remaining processes.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessStatus:
+    """The report of a process that has a configuration open.
+
+    Attributes:
+        name: Its process ID and hostname, or the `author` that it was given.
+        revision: The revision that it has applied.
+        rejected: The revision of the stored state if the process has rejected it, otherwise 0.
+        error: Why it rejected that state. This never quotes a value.
+        kept: The fields that the store has lost, and whose last values the process still uses.
+        schema: Identifies the schema of its model.
+    """
+
+    name: str
+    revision: int
+    rejected: int
+    error: str
+    kept: tuple[str, ...]
+    schema: str
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigStatus:
+    """Which processes have applied a configuration.
+
+    Attributes:
+        revision: The revision of the latest change. A process is up to date if its own is at least as high.
+        processes: The processes that report, by name.
+    """
+
+    revision: int
+    processes: tuple[ProcessStatus, ...]
+
+
+def _reports_of(prefix: bytes) -> bytes:
+    return own_range(REPORTS, prefix) + b"/"
+
+
+def _schema_key(prefix: bytes, digest: str) -> bytes:
+    return own_range(SCHEMAS, prefix) + b"/" + digest.encode(errors="replace")
+
+
+# --- Reading
+
+
+async def read_reports(retrier: Retrier, prefix: bytes) -> tuple[ProcessStatus, ...]:
+    """Read the reports on one configuration."""
+    return _parse_reports((await retrier.read(Get(*all_of(_reports_of(prefix))))).items)
+
+
+async def read_all_reports(retrier: Retrier) -> dict[str, tuple[ProcessStatus, ...]]:
+    """Read the reports on all configurations, by prefix."""
+    root, items = ROOT + REPORTS + b"/", defaultdict(list)
+    for item in (await retrier.read(Get(*all_of(root)))).items:
+        items[unquote(item.key.removeprefix(root).partition(b"/")[0])].append(item)
+    return {prefix: _parse_reports(each) for prefix, each in items.items()}
+
+
+async def read_schemas(retrier: Retrier, prefix: bytes) -> Published:
+    """Read the schemas of the running processes."""
+    names = defaultdict(list)
+    for report in await read_reports(retrier, prefix):
+        names[_schema_key(prefix, report.schema)].append(report.name)
+    found = await read_keys(retrier.txn, list(names))
+    return [(_parse_schema(found[key]) if key in found else None, each) for key, each in names.items()]
+
+
+def _parse_reports(items: Iterable[KeyValue]) -> tuple[ProcessStatus, ...]:
+    return tuple(sorted(filter(None, map(_parse_report, items)), key=lambda report: report.name))
+
+
+@none_if_invalid
+def _parse_report(item: KeyValue) -> ProcessStatus | None:
+    facts = json.loads(item.value)
+    name, error, schema = (str(facts[each]) for each in ("name", "error", "schema"))
+    kept = tuple(map(str, facts["kept"]))
+    return ProcessStatus(name, int(facts["revision"]), int(facts["rejected"]), error, kept, schema)
+
+
+@none_if_invalid
+def _parse_schema(item: KeyValue) -> Any:
+    return json.loads(item.value)
+
+
+# --- Writing
+
+
+class KeyPresence(Mirror[bool]):
+    """Mirrors whether a key exists."""
+
+    def __init__(self, backend: Backend, key: bytes) -> None:
+        super().__init__(backend, key, key + b"\0", f"the key {key!r}")
+
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[bool]:
+        """Return whether the read found the key."""
+        return [bool(list(items))]
+
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[bool]:
+        """Return whether the key exists after each event."""
+        return [event.kind is EventKind.PUT for event in events]
+
+    async def until_missing(self, delay: float) -> None:
+        """Wait until the key has been missing for `delay` seconds."""
+        deadline = None
+        with suppress(CallTimeout):
+            while True:
+                exists = (await self.next(deadline))[-1]
+                deadline = None if exists else self._backend.now() + delay
+
+
+class KeptKey:
+    """A key that the client keeps on its lease, from the first `put` until `close`. No method waits for the server."""
+
+    def __init__(self, backend: Backend, key: bytes) -> None:
+        self._backend = backend
+        self._key = key
+        self._declared: Declared | None = None
+
+    def put(self, value: bytes) -> None:
+        """Write the value in the background."""
+        if self._declared is not None:
+            self._declared.update(value)
+            return
+        with suppress(UsageError):  # the client has opened the configuration twice, and already keeps its schema
+            self._declared = self._backend.declare(self._key, value, ttl=TTL)
+
+    def close(self) -> None:
+        """Delete the key in the background, unless another client has taken it over."""
+        if self._declared is not None:
+            self._declared.drop()
+
+
+@contextmanager
+def if_permitted(what: str) -> Iterator[None]:
+    """Leave the block quietly if the server refuses a request. Reading a configuration needs no other permission."""
+    try:
+        yield
+    except RequestRefused as error:
+        logger.debug("%s is not published: %s", what, error)
+
+
+class AsyncReporter:
+    """The two background tasks that publish the report and the schema of an open configuration.
+
+    Args:
+        following: The task that follows the configuration.
+        prefix: Its prefix.
+        name: The name of this process.
+        schema: The fields of the model.
+        json_schema: Returns the JSON Schema of the model.
+    """
+
+    def __init__(
+        self,
+        following: FollowTask[ConfigMirror[Any]],
+        prefix: bytes,
+        name: str,
+        schema: Record,
+        json_schema: Callable[[], object],
+    ) -> None:
+        self._following = following
+        self._prefix = prefix
+        self._name = name
+        self._schema = schema
+        self._json_schema = json_schema
+        self._random = random.Random()  # applications may seed the global generator
+
+    @cached_property
+    def _document(self) -> bytes:
+        return encode_json(self._json_schema())
+
+    @cached_property
+    def _digest(self) -> str:
+        return blake2b(self._document, digest_size=8).hexdigest()
+
+    @async_as_coroutine
+    async def publish_schema(self, backend: Backend) -> None:
+        """Publish the schema whenever it is missing."""
+        key = _schema_key(self._prefix, self._digest)
+        with (
+            if_permitted("the schema"),
+            closing(KeyPresence(backend, key)) as presence,
+            closing(KeptKey(backend, key)) as kept,
+        ):
+            if not (await run_async(presence.next(None)))[-1]:
+                kept.put(self._document)
+            while True:
+                await run_async(presence.until_missing(self._random.uniform(*DELAY_SECONDS)))
+                kept.put(self._document)
+
+    @async_as_coroutine
+    async def report(self, backend: Backend) -> None:
+        """Keep the report up to date."""
+        key, following = _reports_of(self._prefix) + secrets.token_hex(8).encode(), self._following
+        with if_permitted("the status"), closing(KeptKey(backend, key)) as kept:
+            await run_async(KeyPresence(backend, key).next(None))  # a user without access needs no lease
+            with following.waking(AsyncMailbox()) as news:
+                reported = None
+                while following.active:
+                    if (state := following.follower.snapshot) is not reported:
+                        kept.put(self._encode(reported := state))
+                    await news.wait()
+                    await run_async(backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS)))
+
+    def _encode(self, state: ConfigState[Any]) -> bytes:
+        rejected, error = 0, ""
+        if state.error is not None:
+            rejected, error = state.stored_revision, describe_rejection(state.error, self._schema)
+        status = ProcessStatus(self._name, state.revision, rejected, error, tuple(sorted(state.kept)), self._digest)
+        return encode_json(asdict(status))

@@ -1,0 +1,185 @@
+"""Published schemas refuse only what a process would reject, and reveal no values."""
+
+from __future__ import annotations
+
+import json
+from datetime import date, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache
+from typing import Annotated, Any, Literal
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pydantic_settings import BaseSettings
+
+from coord.errors import ConfigInvalid
+from coord.recipes.config.checks import check_texts
+from coord.recipes.config.json_schema import json_schema_of
+from coord.recipes.config.schema import describe_rejection, schema_of
+from coord.recipes.config.sources import Layers, read_layers, schema_with_defaults
+from tests.recipes.config.models import Db, Everything, Level, Model, Typed, built
+from tests.recipes.config.test_schema import Tree
+
+
+class Lenient(Enum):
+    ON = "on"
+
+    @classmethod
+    def _missing_(cls, value: object) -> Lenient:
+        return cls.ON
+
+
+class Reshaped(pydantic.BaseModel):
+    port: int = 0
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def _discard(cls, data: Any) -> Any:
+        return {}
+
+
+class Rebuilt(pydantic.BaseModel):
+    port: int = 0
+
+    def __init__(self, **_: Any) -> None:
+        super().__init__()
+
+
+class Converting(pydantic.BaseModel, extra="forbid", str_strip_whitespace=True):
+    hosts: Annotated[list[str], pydantic.BeforeValidator(lambda text: str(text).split(","))] = []
+    size: Annotated[int, pydantic.AfterValidator(abs), pydantic.Field(ge=0)] = 0
+    short: str = pydantic.Field("", max_length=1)
+    lenient: Lenient = Lenient.ON
+    some: list[pydantic.OnErrorOmit[int]] = []
+    reshaped: Reshaped = Reshaped()
+    rebuilt: Rebuilt = Rebuilt()
+    named: int = pydantic.Field(0, alias="theName")
+
+
+class Plain(pydantic.BaseModel, extra="forbid"):
+    whole: int = pydantic.Field(1, ge=1, lt=100, description="Number of workers")
+    part: float = 0
+    truth: bool = False
+    span: timedelta = timedelta(0)
+    day: date = date.min
+    money: Decimal = Decimal(0)
+    mode: Literal["fast", "5"] | None = None
+    level: Level = Level.LOW
+    short: str = pydantic.Field("", max_length=3)
+    listed: list[int] = []
+    table: dict[str, int] = {}
+    db: Db = Db()
+
+
+class Environment(BaseSettings, env_prefix="CHECKS_", extra="ignore"):
+    whole: int = 0
+
+
+DEFAULTS = {"truth": False, "text": "", "whole": 1, "listed": [1], "day": date.min, "db": {"port": 1}, "any": None}
+MODELS = [Plain, Environment, dict, Everything, Model, Converting, Tree]
+WORDS = ["", "False", "yes", "true", "null", "30", "-3", "0", "1", "1.0", "1.5", "007", " 5 ", "5", "1e999", "nan"]
+WORDS += ["eight", "fast", '"fast"', '"1"', "PT5S", "2024-02-29", '"2024-02-29"', "a,b", "[]", '[1,"2"]', '["a"]', "{}"]
+WORDS += ['{"a":1}', '{"port":"x"}', '{"port":"1","other":2}', '[{"port":"x"}]']
+TEXTS = st.sampled_from(WORDS) | st.text(max_size=4) | st.integers().map(str) | st.floats().map(str)
+
+
+@cache
+def process(model: Any) -> tuple[Layers, Any, list[str]]:
+    """Return the layers, the published schema and some paths of a model."""
+    defaults = DEFAULTS if model is dict else None
+    schema = schema_with_defaults(model, defaults)
+    paths = [*schema.fields, *(f"{name}/port" for name in schema.fields), "unknown", "theName"]
+    layers = Layers(model, schema, read_layers(schema, defaults, None, None), lambda _: None)
+    return layers, json.loads(json.dumps(json_schema_of(model, schema))), paths
+
+
+def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
+    """Return whether the check and the process accept a value."""
+    layers, schema, _ = process(model)
+
+    def accepts(call: Any, *arguments: Any) -> bool:
+        try:
+            call({path: text}, *arguments)
+        except ConfigInvalid:
+            return False
+        return True
+
+    return accepts(check_texts, [(schema, ["web"])]), accepts(layers.build)
+
+
+@settings(max_examples=300, deadline=None)
+@given(model=st.sampled_from(MODELS), text=TEXTS, data=st.data())
+def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataObject) -> None:
+    assert verdicts(model, data.draw(st.sampled_from(process(model)[2])), text) != (False, True)
+
+
+def test_input_that_a_model_converts_is_not_refused() -> None:
+    cases = [(path, text) for path in process(Converting)[2] for text in WORDS]
+    assert [case for case in cases if verdicts(Converting, *case) == (False, True)] == []
+
+
+@pytest.mark.parametrize(
+    ("model", "paths"),
+    [
+        (Plain, [*Plain.model_fields, "db/port", "table/a", "unknown"]),
+        (Environment, ["whole"]),
+        (dict, ["truth", "text", "whole", "listed", "db/port", "any"]),
+    ],
+)
+def test_without_custom_code_the_check_agrees_with_the_process(model: Any, paths: list[str]) -> None:
+    words = [text for text in WORDS if text not in ("nan", "1e999")]  # a Decimal may allow them
+    assert [(path, text) for path in paths for text in words if len(set(verdicts(model, path, text))) > 1] == []
+
+
+def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None:
+    class Secrets(pydantic.BaseModel):
+        password: pydantic.SecretStr = pydantic.Field(pydantic.SecretStr("hunter2"), description="For the database")
+        keys: dict[str, pydantic.SecretStr] = {}
+        url: str = pydantic.Field("hunter2", examples=["hunter2"], json_schema_extra={"default": "hunter2"})
+        db: Db = Db("hunter2")
+
+    schema = json_schema_of(Secrets, schema_of(Secrets))
+    assert schema["properties"]["password"] == {"description": "For the database", "writeOnly": True, "x-text": True}
+    assert schema["properties"]["keys"]["additionalProperties"]["writeOnly"]
+    untyped = json_schema_of(dict, schema_with_defaults(dict, {"url": "hunter2", "keys": {"hunter2": "ann"}}))
+    assert "hunter2" not in json.dumps([schema, untyped])
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        {"type": "string", "pattern": "^(a+)+$"},
+        {"$ref": "http://127.0.0.1:1/schema.json"},
+        {"type": "integer", "minimum": "x"},
+        {"type": ["function-plain"]},
+        {"enum": []},
+        {"anyOf": 5},
+        json.loads('{"type":"array","items":' * 400 + "{}" + "}" * 400) | {"type": 5},
+        [],
+    ],
+    ids=range(8),
+)
+def test_unsupported_and_malformed_schemas_refuse_nothing(schema: Any) -> None:
+    assert check_texts({"a": "a" * 50 + "!"}, [({"properties": {"a": schema}}, ["web"]), (5, ["other"])]) == []
+
+
+def test_unknown_fields_are_warned_about() -> None:
+    published = [(json_schema_of(Typed, schema_of(Typed)), ["web"])]
+    assert check_texts({"text": "", "txet": ""}, published) == ["no running process has a field txet"]
+    assert check_texts({"txet": ""}, [*published, (json_schema_of(dict, schema_of(dict)), ["script"])]) == []
+    assert check_texts({"txet": ""}, []) == []
+
+
+@pytest.mark.parametrize(
+    "texts", [{"table": '{"hunter2":"x"}'}, {"id": "hunter2"}, {"db": "hunter2"}, {"db__port": "hunter2"}]
+)
+def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) -> None:
+    with pytest.raises(ConfigInvalid) as rejection:
+        built(Everything, **texts)
+    text = describe_rejection(rejection.value, schema_of(Everything))
+    assert text.startswith(next(iter(texts)).replace("__", "/"))
+    assert "hunter2" not in text
+    assert "`h`" not in text

@@ -1,0 +1,84 @@
+"""A store that comes back empty changes nothing in a running process."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coord._core.model import DEFAULT
+from coord.errors import ConfigLost, UsageError
+from coord.ops import Delete, Put, Txn
+from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
+from tests.support.direct_backend import Place
+
+
+@pytest.fixture
+def client() -> Client:
+    made = Client(Place(), 1)
+    made.place.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
+    return made
+
+
+def lose_data(client: Client, *backup: Put) -> None:
+    client.place.server.txn(Txn(then=(Delete(b"/app/", b"/app0"),)))
+    client.place.server.txn(Txn(then=backup))
+    client.place.clock.advance(1)
+    client.history_lost_at = client.now()
+
+
+def lost_fields(opened: Any) -> Any:
+    assert isinstance(opened.error, ConfigLost)
+    return opened.error.fields
+
+
+def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
+    with config(client) as opened:
+        lose_data(client)
+        assert catch_up(opened) == []
+        assert (opened.current, lost_fields(opened)) == (Settings(5, "production"), ("level", "name"))
+        with pytest.raises(UsageError, match="name cannot be removed"):
+            opened.update(name=DEFAULT)
+        assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
+        assert (stored(client.place), lost_fields(opened)) == ({"/app/level": b"6"}, ("name",))
+        following: Any = opened._following
+        following.follower.close()  # read again, as after a compaction
+        catch_up(opened)
+        opened.update(level=DEFAULT)
+        assert opened.current == Settings(0, "production")
+        opened.update_stored(opened.kept)
+        assert (opened.error, stored(client.place)) == (None, {"/app/name": b"production"})
+        opened.update(name=DEFAULT)
+        assert (opened.current, opened.error) == (Settings(), None)
+
+
+def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
+    with config(client) as opened:
+        lose_data(client)
+        opened.update(lambda now: {"level": now.level + 1})
+        assert opened.current == Settings(6, "production")
+
+
+def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
+    with config(client) as opened:
+        lose_data(client)
+        catch_up(opened)
+        lose_data(client, Put(b"/app/level", b"4"))
+        assert [change.new for change in catch_up(opened)] == [Settings(4)]
+        assert opened.error is None
+
+
+def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Path) -> None:
+    file = tmp_path / "app.json"
+    for _ in range(2):
+        with config(client, cache=file) as opened:
+            following: Any = opened._following
+            opened._save_state(following)
+            assert opened.current == Settings(5, "production")
+        assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
+        lose_data(client)
+    file.unlink()
+    with config(client, cache=file) as opened:
+        assert (opened.current, opened.error) == (Settings(), None)
