@@ -64,6 +64,22 @@ def loaded(browser, path: str) -> str:
     return until(finished, f"{path} has loaded")
 
 
+def test_a_value_that_a_running_process_would_reject_is_refused(store):
+    typo = store.config("/app/").update(workers="eight").revision
+    store.put("/app/workers", "4")
+    with mounted(store) as browser:
+        form = hidden_fields(loaded(browser, "actions/save-field?name=/app/&field=workers&value=eight"))
+        with store.config("/app/", defaults={"workers": 1}, author="web-1"):
+            until(lambda: store.range("coord/config-", prefix=True).count == 2, "the process has reported")
+            for response in (
+                browser.post("actions/save-field", data=form),
+                browser.get(f"actions/rollback?name=/app/&to={typo}"),
+            ):
+                assert (response.status_code, "(for web-1)" in response.text) == (400, True)
+            assert "no running process has a field" in loaded(browser, "actions/save-field?name=/app/&field=x&value=1")
+    assert store.get("/app/workers").text == "4"
+
+
 def test_foreign_requests_change_nothing(store, caplog):
     caplog.set_level(logging.INFO, "coord.console.audit")
     lease = store.lease.grant(600).id
