@@ -135,7 +135,7 @@ async def party(stage: Stage) -> Guard:
 @holds
 async def config(stage: Stage) -> Guard:
     await stage.do(stage.client.put("config/a", "1"))
-    view = await stage.enter(stage.client.config("config/"))
+    view = await stage.enter(stage.client.config("config/", report=False))  # reports come and go in the background
     return Guard(lambda: view.current, view.close, followed=True)
 
 
