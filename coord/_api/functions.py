@@ -815,31 +815,38 @@ def config(
     id: str | None = None,
     labels: Mapping[str, str] | None = None,
     on_change: Callable[[ConfigChange[T]], object] | None = None,
+    report: bool = True,
     timeout: Timeout = DEFAULT,
 ) -> Config[T]:
     """A live, typed configuration: ``with client.config("/app/", Settings) as config: config.current``.
 
     Each field is stored as a key under the prefix. All fields are read at one revision and validated by the model, and
     `current` is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then
-    every change. `stored`, `history`, `diff` and the write methods also work without opening the configuration.
+    every change. The methods that send requests also work without opening the configuration.
 
     A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
     that order.
 
     Args:
         prefix: The key prefix. A trailing slash is added if it is missing.
-        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields.
-        defaults: Default values, as a mapping or an instance of the model.
+        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields. On Python 3.11, import
+            TypedDict from `typing_extensions`.
+        defaults: Default values, as a mapping or an instance of the model. Without a model, they also give the types
+            of their fields.
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
-        cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
+        cache: The path of a file that stores the last valid state. It is used at startup if the server is unreachable,
+            or if the stored values are invalid or lost.
         keep: The number of changes to keep in the history.
-        author: The author recorded in the history. Defaults to the process ID and hostname.
+        author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
+            and hostname.
         id: Identifies this process in percentage rollouts. Defaults to the hostname.
         labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
             A call that raises is retried until it succeeds.
+        report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
+            in the background, and is skipped if the user lacks permission.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -867,6 +874,7 @@ def config(
         id=id,
         labels=labels,
         on_change=on_change,
+        report=report,
         timeout=timeout,
     )
 
