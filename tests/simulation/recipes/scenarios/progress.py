@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError
@@ -179,7 +179,7 @@ class ProgressScenario(KeptScenario):
                     raise Violation(f"{part} is shown, its key did not go at revision {seen.revision}")
 
     def _shown_by(self, items: dict[bytes, KeyValue]) -> dict[str, ProgressPart]:
-        mirror = StatusMirror(cast(Any, None), KEYS)
+        mirror = StatusMirror(self.world.clients[0].backend, KEYS)
         vars(mirror)["_warn_once"] = lambda *_: None
         mirror.replace(items.values(), 1)
         return {part.name: part for part in mirror.status.parts}
