@@ -8,9 +8,17 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, locks, memory, profile, scale, server
+from benchmarks.suites import failover, gaps, locks, memory, profile, scale, server
 
-SUITES = {"server": server, "locks": locks, "failover": failover, "scale": scale, "memory": memory, "profile": profile}
+SUITES = {
+    "server": server,
+    "locks": locks,
+    "failover": failover,
+    "gaps": gaps,
+    "scale": scale,
+    "memory": memory,
+    "profile": profile,
+}
 
 
 def parse_arguments() -> argparse.Namespace:

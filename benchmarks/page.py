@@ -57,7 +57,13 @@ def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
     return [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
 
 
-ROWS = {"server": server_rows, "locks": lock_rows, "profile": subject_rows}
+ROWS = {
+    "server": server_rows,
+    "locks": lock_rows,
+    "profile": subject_rows,
+    "gaps": subject_rows,
+    "gaps_rc1": subject_rows,
+}
 
 
 def value(series: Series, subject: str) -> str:

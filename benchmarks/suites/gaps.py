@@ -1,0 +1,224 @@
+"""The longest gap that an application sees when the member that it uses is killed, paused or cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, aclosing, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import coord
+import coord.aio
+from benchmarks.measuring import SERVERS, Figure, Run, Sample
+from benchmarks.programs import etcd_version
+from coord.errors import CoordError
+from coord.testing.proxy import Link, Proxy
+from tests.support.servers import LastingThread, ServerProcess, leader_of
+from tests.support.waiting import until
+
+WORKLOADS: Final = ("reads", "locks", "jobs", "config")
+ROLES: Final = ("follower", "leader")
+FAULTS: Final = ("killed", "paused", "cut off")
+
+PAUSE: Final = 0.1
+"""Seconds between two operations of a workload. Every gap includes one such pause."""
+
+OBSERVED: Final = 5.0
+"""Seconds after the fault during which gaps may begin. A member notices that it is cut off only after three."""
+
+TIMEOUT: Final = 40.0
+
+SOCKET: Final = "localhost:0"
+"""The Unix socket behind a member's proxy, in its working directory. etcd requires a name of this form for peers."""
+
+
+def measure(run: Run) -> None:
+    run.versions["etcd"] = etcd_version()
+    for _ in range(run.round_count(3)):
+        for server, role in itertools.product(SERVERS, ROLES):
+            with run.progress(f"{server}, {role}"):
+                measure_faults(run, server, role)
+
+
+def measure_faults(run: Run, server: str, role: str) -> None:
+    """Inject each fault into a cluster of its own. They mostly wait, so they run at the same time."""
+    samples: dict[str, Sample] = {}
+    started = threading.Barrier(len(FAULTS), timeout=TIMEOUT)  # starting a cluster would slow down the others
+
+    def scenario(fault: str) -> None:
+        with run.attempt(f"{server}, {role} {fault}"):
+            samples[fault] = gaps(SERVERS[server], role, fault, started.wait)
+
+    threads = [LastingThread(target=scenario, args=(fault,)) for fault in FAULTS]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    for fault in FAULTS:
+        run.record(f"{server}, {role} {fault}", samples.get(fault, {}))
+
+
+@dataclass
+class Application:
+    """One workload with a client of its own.
+
+    Attributes:
+        endpoints: All members.
+        member: The ID of the member that the client must use at first.
+        workload: One of `WORKLOADS`.
+        api: "blocking" or "asyncio".
+        stop: Ends the workload.
+        successes: When each operation succeeded.
+    """
+
+    endpoints: list[str]
+    member: int
+    workload: str
+    api: str
+    stop: threading.Event
+    successes: list[float] = field(default_factory=list)
+
+    def run(self) -> None:
+        if self.api == "asyncio":
+            asyncio.run(self._run_async())
+            return
+        while not self.stop.is_set():
+            with coord.connect(self.endpoints) as client:
+                if client.range("k").header.member_id == self.member:  # the client chooses at random
+                    while not self.stop.is_set():
+                        with suppress(CoordError), closing(self._operations(client)) as operations:
+                            self.successes.extend(time.monotonic() for _ in operations)
+
+    def _operations(self, client: coord.Client) -> Generator[None, None, None]:
+        if self.workload == "config":
+            with client.config("/app/", defaults={"serial": 0}) as config:
+                seen = None
+                while not self.stop.wait(PAUSE):
+                    if seen != (seen := config.current["serial"]):
+                        yield
+        while not self.stop.wait(PAUSE):
+            if self.workload == "reads":
+                client.get("k")
+            elif self.workload == "locks":
+                with client.lock(self.api):
+                    pass
+            else:
+                client.queue(self.api).put(b"job")
+                with client.queue(self.api).take():
+                    pass
+            yield
+
+    async def _run_async(self) -> None:
+        while not self.stop.is_set():
+            async with coord.aio.connect(self.endpoints) as client:
+                if (await client.range("k")).header.member_id == self.member:
+                    while not self.stop.is_set():
+                        with suppress(CoordError):
+                            async with aclosing(self._async_operations(client)) as operations:
+                                async for _ in operations:
+                                    self.successes.append(time.monotonic())
+
+    async def _async_operations(self, client: coord.aio.Client) -> AsyncGenerator[None, None]:
+        if self.workload == "config":
+            async with client.config("/app/", defaults={"serial": 0}) as config:
+                seen = None
+                while not await asyncio.sleep(PAUSE, self.stop.is_set()):
+                    if seen != (seen := config.current["serial"]):
+                        yield
+        while not await asyncio.sleep(PAUSE, self.stop.is_set()):
+            if self.workload == "reads":
+                await client.get("k")
+            elif self.workload == "locks":
+                async with client.lock(self.api):
+                    pass
+            else:
+                await client.queue(self.api).put(b"job")
+                async with client.queue(self.api).take():
+                    pass
+            yield
+
+    def works_after(self, instant: float) -> bool:
+        return bool(self.successes) and self.successes[-1] > instant
+
+    def longest_gap(self, since: float) -> float:
+        return max(later - earlier for earlier, later in itertools.pairwise(self.successes) if later > since)
+
+
+def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]) -> Sample:
+    stop = threading.Event()
+    with cluster(kind, proxied=fault == "cut off") as members, ThreadPoolExecutor(2 * len(WORKLOADS) + 1) as pool:
+        try:
+            leader = leader_of(list(members))
+            victim = next(each for each in members if (each is leader) == (role == "leader"))
+            with coord.connect(victim.endpoint) as client:
+                member = client.status().header.member_id
+            endpoints = [each.endpoint for each in members]
+            applications = [
+                Application(endpoints, member, workload, api, stop)
+                for workload, api in itertools.product(WORKLOADS, ("blocking", "asyncio"))
+            ]
+            wait_for_others()
+            work = [pool.submit(each.run) for each in applications]
+            work.append(pool.submit(change_config, next(each for each in members if each is not victim), stop))
+            until(lambda: all(len(each.successes) > 3 for each in applications), "the workloads start", TIMEOUT)
+            wait_for_others()
+            if leader_of(list(members)) is not leader:
+                raise RuntimeError("the leader changed before the fault")
+            injected = time.monotonic()
+            inject(fault, victim, members)
+            time.sleep(OBSERVED)
+            until(lambda: all(each.works_after(injected + OBSERVED) for each in applications), "all work", TIMEOUT)
+            sample = {Figure(f"{each.workload}, {each.api}", "s"): each.longest_gap(injected) for each in applications}
+            victim.kill()  # closing the clients need not wait for it
+        finally:
+            stop.set()
+        for each in work:
+            each.result()
+    return sample
+
+
+def change_config(member: ServerProcess, stop: threading.Event) -> None:
+    """Keep changing a setting. The timeout is short, because etcd lets writes that a dead leader lost time out."""
+    with coord.connect(member.endpoint, timeout=0.5) as client:
+        serials = itertools.count(1)
+        while not stop.wait(PAUSE / 2):
+            with suppress(CoordError):
+                client.put("/app/serial", str(next(serials)))
+
+
+def inject(fault: str, victim: ServerProcess, members: dict[ServerProcess, Proxy | None]) -> None:
+    if fault == "killed":
+        victim.kill()
+    elif fault == "paused":
+        victim.pause()
+    else:
+        for member, proxy in members.items():
+            assert proxy is not None
+            proxy.set_link(Link.DOWN)
+            for sender in members:
+                if victim not in (sender, member):
+                    proxy.set_link(Link.UP, sender.pid)
+
+
+@contextmanager
+def cluster(kind: str, *, proxied: bool) -> Iterator[dict[ServerProcess, Proxy | None]]:
+    """Start three members. Yield them with the proxies in front of their peer ports, if they are `proxied`."""
+    with ExitStack() as stack:
+        members: dict[ServerProcess, Proxy | None] = {stack.enter_context(ServerProcess(kind)): None for _ in range(3)}
+        initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
+        for number, member in enumerate(members):
+            flags = [f"--name=m{number}", f"--initial-cluster={initial}"]
+            if proxied:
+                members[member] = proxy = Proxy(member.peer_url.removeprefix("http://"), str(member.home / SOCKET))
+                proxy.start()
+                stack.callback(proxy.stop)
+                flags.append(f"--listen-peer-urls=unix://{SOCKET}")
+            member.start(flags=flags, wait=False)
+        for member in members:
+            member.wait_ready()
+        yield members
