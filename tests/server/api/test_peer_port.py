@@ -310,6 +310,26 @@ def test_a_member_is_replaced_only_by_the_directory_at_its_recorded_url(tmp_path
     asyncio.run(check())
 
 
+def test_a_stalled_learner_delays_the_next_admission_only_for_a_while(tmp_path: Path) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=True) as it:
+
+            async def join(number: int) -> None:
+                member = Member(ID=number, name=str(number), peerURLs=[f"http://127.0.0.1:{number}"])
+                newcomer = Newcomer(member=member, join=True)
+                with patch.object(it.member.network.dialer, "call", return_value=MembersResponse(newcomer=newcomer)):
+                    await it.channel.unary_unary(ADMIT.path)(newcomer.SerializeToString())
+
+            await join(1)
+            with pytest.raises(grpc.aio.AioRpcError, match="member 1 is still catching up"):
+                await join(2)
+            with patch("coord.server.member.healing.TURN_SECONDS", 0):
+                await join(2)  # although --max-learners is 1
+            assert [each.isLearner for each in it.member.state.members.list()] == [True, True, False]
+
+    asyncio.run(check())
+
+
 # --- Fuzzing
 
 METHODS = [STATE, HASH, PROMOTE, LEASE_RENEW, LEASE_TIME_TO_LIVE, MEMBERS, ADMIT]
