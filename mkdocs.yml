@@ -88,6 +88,7 @@ nav:
       - getting-started/tutorial.md
 
   - Guides:
+      - guides/patterns.md
       - Locks:
           - guides/lock.md
           - guides/lock-types.md

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from coord import events as events
     from coord import ops as ops
     from coord import types as types
+    from coord._api.functions import adopt as adopt
     from coord._api.functions import barrier as barrier
     from coord._api.functions import cache as cache
     from coord._api.functions import config as config

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from coord import errors, events, ops, types
     from coord._api.aio_functions import (
+        adopt,
         barrier,
         cache,
         config,
@@ -127,6 +128,7 @@ if TYPE_CHECKING:
         "View",
         "WaitTimeout",
         "add_listener",
+        "adopt",
         "barrier",
         "cache",
         "config",

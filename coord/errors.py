@@ -283,7 +283,8 @@ class LeaseLost(CoordError):
     error, increase the `ttl`.
 
     Attributes:
-        cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn".
+        cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn", "overdue" (a
+            time limit such as `max_hold` has passed), or "adopted" (a token has already been used).
         lease: ID of the lease.
         name: Name of the lock, election or shard that was held with the lease.
         fence: The key's create revision.

@@ -9,6 +9,7 @@ RECIPES: Final = {
     "rwlock": "locks.rwlock.AsyncRWLock",
     "semaphore": "locks.semaphore.AsyncSemaphore",
     "locks": "locks.multi.AsyncLocks",
+    "adopt": "locks.adoption.AsyncAdoption",
     "synchronized": "locks.synchronized.async_synchronized",
     "lock_graph": "locks.graph.async_lock_graph",
     # leaders and jobs

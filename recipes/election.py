@@ -506,7 +506,7 @@ class Candidacy(WaitQueue, Generic[L]):
             self._backend.hold(self._ticket, self)  # The key is deleted when this object is garbage-collected.
         if self._fence is not None:
             return self._ticket, self._fence, False
-        self._fence, first = await self._join(self._ticket, self._value, retrier)
+        self._fence, first, _ = await self._join(self._ticket, self._value, retrier)
         return self._ticket, self._fence, first
 
     async def _leave_queue(self) -> None:

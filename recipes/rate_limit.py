@@ -101,9 +101,7 @@ class TokenBucket(ChangeLog[BucketState]):
             WaitTimeout: As soon as it is clear that the tokens will not be available by the deadline.
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
         """
-        if not options.wait:
-            self._backend.check_reachable()
-        if not (delay := await self.take(tokens, self._attempt_deadline(options))):
+        if not (delay := await self.take(tokens, options.retrier(self._backend).request_deadline)):
             return
         self._check_delay(delay, options)
         queue = WaitQueue(self._backend, lock_rules(self._key + b"/line")._replace(name=self._name))

@@ -26,7 +26,7 @@ from coord._core.ops import Join
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, LeaseNotFound, OutcomeUnknown, Unavailable
-from coord.ops import Txn
+from coord.ops import Compare, Txn
 
 T = TypeVar("T")
 
@@ -93,8 +93,8 @@ class BackendBase(Backend):
         return await self._commit(request, deadline=deadline)
 
     @abstractmethod
-    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        """Delete keys, even if the caller is cancelled, and return how many existed."""
+    async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
+        """Delete keys if the conditions hold, even if the caller is cancelled, and return how many were deleted."""
 
     @abstractmethod
     async def _wait(
@@ -170,6 +170,15 @@ class BackendBase(Backend):
         assert isinstance(session, LeaseSession)  # sessions only ever come from this backend
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
+    def adopt(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
+        """See `Backend.adopt`."""
+        assert isinstance(session, LeaseSession)
+        return self._keeper.keeper.ledger.adopt(session, key, value, holder)
+
+    def hand_over(self, ticket: Any, value: bytes) -> bool:
+        """See `Backend.hand_over`."""
+        return bool(ticket.ledger.hand_over(ticket, value))
+
     async def claim(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
         """See `Backend.claim`."""
         ledger: Ledger = ticket.ledger
@@ -202,13 +211,15 @@ class BackendBase(Backend):
     async def _withdraw(self, tickets: Sequence[Any], give_up: float) -> bool:
         sent = self.now()
         leaving: dict[bytes, Ticket] = {}
+        conditions: tuple[Compare, ...] = ()
         for ticket in tickets:
             if ticket.ledger.release(ticket, give_up):
                 leaving[ticket.key] = ticket
+                conditions += ticket.conditions  # a key that changes hands is always withdrawn alone
         if not leaving:
             return True
         try:
-            found = await self._delete(tuple(leaving), give_up)
+            found = await self._delete(tuple(leaving), give_up, conditions)
         except CoordError as error:
             if error.facts.get("text") == SILENT.text:
                 # Releasing a ticket again tells the ledger of the second deletion, so that the key is not reused.

@@ -27,7 +27,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
 from coord._wire.statuses import LEASE_NOT_FOUND
 from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
-from coord.ops import Delete, Get, Put, Txn
+from coord.ops import Compare, Delete, Get, Put, Txn
 
 T = TypeVar("T")
 
@@ -105,20 +105,21 @@ def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
     return Call(methods.KV_DELETE_RANGE, convert.request(op, namespace), read, write=True, linearizable=True)
 
 
-def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
-    """Delete these keys in one transaction. The result is the number of keys that existed."""
-    if len(keys) == 1:
+def delete_each(keys: Sequence[bytes], namespace: bytes = b"", conditions: tuple[Compare, ...] = ()) -> Call[int]:
+    """Delete these keys in one transaction. The result is the number of keys that were deleted."""
+    if len(keys) == 1 and not conditions:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
         return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True, repeatable=True)
-    request = convert.request(Txn(then=tuple(map(Delete, keys))), namespace)
+    request = convert.request(Txn(conditions, tuple(map(Delete, keys))), namespace)
     return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True, repeatable=True)
 
 
 def txn(op: Txn | Join, namespace: bytes = b"", *, repeatable: bool = False) -> Call[Any]:
     """Commit a transaction. A read-only transaction is retried like a read."""
     if isinstance(op, Join):
+        joined = partial(convert.joined, namespace=namespace) if namespace else convert.joined
         request = convert.join_request(op, namespace)
-        return Call(methods.KV_TXN, request, convert.joined, write=True, linearizable=True, repeatable=repeatable)
+        return Call(methods.KV_TXN, request, joined, write=True, linearizable=True, repeatable=repeatable)
     writes = op.writes
     # If all reads are serializable, or there are none, the member responds from its local state.
     linearizable = writes or any(not (isinstance(each, Get) and each.serializable) for each in op.then + op.otherwise)

@@ -30,7 +30,7 @@ from coord._core.model import LeaseInfo, RangeResult
 from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, shielded
 from coord._core.warn import warn_caller
 from coord.errors import ClosedError
-from coord.ops import Get
+from coord.ops import Compare, Get
 
 T = TypeVar("T")
 
@@ -187,8 +187,8 @@ class BlockingBackend(_NetworkBackend):
             self._check(None)
         return self._connection.unary(call, deadline=deadline)
 
-    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        return self._connection.unary(calls.delete_each(keys, self._namespace), deadline=deadline)
+    async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
+        return self._connection.unary(calls.delete_each(keys, self._namespace, conditions), deadline=deadline)
 
     async def _sleep(self, mailbox: Mailbox, seconds: float | None) -> None:
         if _warned or (seconds is not None and seconds < LOOP_SECONDS):
@@ -234,8 +234,10 @@ class AsyncBackend(_NetworkBackend):
         self._check(None)
         return await self._connection.unary(call, deadline=deadline)
 
-    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        return await shielded(self._connection.unary(calls.delete_each(keys, self._namespace), deadline=deadline))
+    async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
+        return await shielded(
+            self._connection.unary(calls.delete_each(keys, self._namespace, conditions), deadline=deadline)
+        )
 
     async def _sleep(self, mailbox: AsyncMailbox, seconds: float | None) -> None:
         await mailbox.wait(seconds)

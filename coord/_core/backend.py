@@ -282,6 +282,18 @@ class Backend(Protocol):
         """
         ...
 
+    def adopt(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
+        """Create a ticket for an existing key, whose claim writes `value`. Only that value is ever deleted."""
+        ...
+
+    def hand_over(self, ticket: Ticket, value: bytes) -> bool:
+        """Prepare to pass on a held ticket's key: it is never reused, and is deleted only while it has this value.
+
+        Returns:
+            False if the ticket has been released or has expired. An unconditional deletion may then be in flight.
+        """
+        ...
+
     @overload
     async def claim(self, ticket: Ticket, request: Txn, *, deadline: float | None) -> TxnResult: ...
 

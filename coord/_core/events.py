@@ -71,7 +71,7 @@ class Released:
     Attributes:
         kind, name, fence: As in `Acquired`.
         held: Seconds since it was acquired.
-        outcome: "released"; for jobs "done" or "returned"; "dropped" if the guard was garbage-collected.
+        outcome: "released" or "detached"; for jobs "done" or "returned"; "dropped" if the guard was garbage-collected.
     """
 
     kind: str

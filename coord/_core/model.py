@@ -141,11 +141,11 @@ class Joined(NamedTuple):
 
     Attributes:
         fence: Create revision of the key, whether created by this request or an earlier one; 0 if it does not exist.
-        first: True if this request created the key and there was no other key in the queue.
+        ahead: The keys that were read, newest first. None if an earlier request created the key.
     """
 
     fence: int
-    first: bool
+    ahead: Sequence[KeyValue] | None
 
 
 class EventKind(enum.Enum):

@@ -122,7 +122,7 @@ Op = Get | Put | Delete | Txn
 
 
 class Join(NamedTuple):
-    """Count the keys in [start, end), then create `key` unless it exists.
+    """Read the newest `limit` keys in [start, end), or all if it is 0, then create `key` unless it exists.
 
     This is how a waiter joins a lock's queue. It is sent as a transaction, with a dedicated fast path for protobuf
     conversion because every lock starts with it. `end` must not be `EVERYTHING`.
@@ -133,6 +133,7 @@ class Join(NamedTuple):
     lease: int
     start: bytes
     end: bytes
+    limit: int = 1
 
     @property
     def writes(self) -> bool:

@@ -40,6 +40,9 @@ _OPERAND = {
     Attribute.LEASE: "lease",
 }
 
+_NEWEST_FIRST = rpc_pb2.RangeRequest.DESCEND
+_BY_CREATION = rpc_pb2.RangeRequest.CREATE
+
 
 def request(op: Op, namespace: bytes = b"") -> Any:
     """Create the request for an operation."""
@@ -59,7 +62,7 @@ def join_request(op: Join, namespace: bytes = b"") -> rpc_pb2.TxnRequest:
     missing.create_revision = 0
     earlier = request.success.add().request_range
     earlier.key, earlier.range_end = namespace + op.start, namespace + op.end
-    earlier.count_only = True
+    earlier.limit, earlier.sort_order, earlier.sort_target = op.limit, _NEWEST_FIRST, _BY_CREATION
     put = request.success.add().request_put
     put.key = key
     put.value = op.value
@@ -213,12 +216,12 @@ _READ: dict[str, Callable[[Any, bytes], Result]] = {
 }
 
 
-def joined(message: rpc_pb2.TxnResponse) -> Joined:
+def joined(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> Joined:
     """Convert the response to a queue join."""
     found = message.responses[0].response_range
     if message.succeeded:
-        return Joined(message.header.revision, not found.count)
-    return Joined(found.kvs[0].create_revision if found.kvs else 0, False)
+        return Joined(message.header.revision, key_values(found.kvs, namespace) if found.count else ())
+    return Joined(found.kvs[0].create_revision if found.kvs else 0, None)
 
 
 def lease_grant(message: rpc_pb2.LeaseGrantResponse | rpc_pb2.LeaseKeepAliveResponse) -> LeaseGrant:

@@ -26,7 +26,8 @@ def locks(options: Options, prefix: str) -> None:
         output.as_json(_document(graph))
         return
     rows = [_row(lock, each) for lock in graph.locks for each in lock.contenders]
-    output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since"))
+    label = ("label",) if any(row["label"] for row in rows) else ()
+    output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since", *label))
     for cycle in graph.cycles():
         output.line(f"deadlock: {'; '.join(map(str, cycle))}")
 
@@ -38,6 +39,7 @@ def _row(lock: LockState, each: Contender) -> dict[str, Any]:
         "state": ("leads" if lock.is_election else "holds") if each.holds else "waits",
         "owner": str(each.owner) or f"lease {each.lease:x}",
         "since": each.owner.since,
+        "label": each.owner.label,
     }
 
 
@@ -65,6 +67,8 @@ def _contender(each: Contender) -> dict[str, Any]:
         "pid": each.owner.pid,
         "task": each.owner.task,
         "since": each.owner.since,
+        "label": each.owner.label,
+        **({"permits": each.permits} if each.permits else {}),
         "key": output.b64(each.key),
         "value": output.b64(each.owner.raw),
         "create_revision": each.create_revision,

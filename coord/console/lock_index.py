@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,7 @@ from coord.types import EventKind, KeyValue, LockGraph, LockWait, WatchEvent
 N = TypeVar("N")
 T = TypeVar("T")
 
-_SEMAPHORES: Final = b"coord/semaphores/"
+_TICKET: Final = re.compile(rb"[0-9a-f]{1,16}-[0-9a-f]+")
 _CONCURRENCY: Final = 100
 
 
@@ -37,15 +38,13 @@ class LockIndex:
 
     async def scan(self, prefixes: Iterable[bytes]) -> None:
         """Add the contenders that existed before the watch began."""
-        with suppress(PermissionDenied):
-            self._add([item async for item in self._client.scan(_SEMAPHORES)])
         try:
             self._add(await self._read_through_leases())
         except PermissionDenied:
             for prefix in prefixes:
                 with suppress(PermissionDenied):
                     items = self._client.scan(prefix, timeout=None)
-                    self._add([item async for item in items if _names_lease(item.key, item.lease)])
+                    self._add([item async for item in items if _may_contend(item.key, item.lease)])
         self._deleted.clear()
         self.complete = True
 
@@ -53,7 +52,7 @@ class LockIndex:
         """Read all contenders without listing the store. Unlike `inventory`, this has no time limit."""
         client = self._client
         leases = await _read_all(await client.lease.list(), partial(client.lease.time_to_live, keys=True, timeout=None))
-        keys = [key for lease in leases for key in lease.keys if _names_lease(key, lease.id)]
+        keys = [key for lease in leases for key in lease.keys if _may_contend(key, lease.id)]
         return [item for item in await _read_all(keys, partial(client.get, timeout=None)) if item is not None]
 
     def _add(self, items: Iterable[KeyValue]) -> None:
@@ -63,7 +62,7 @@ class LockIndex:
     def apply(self, event: WatchEvent) -> None:
         """Record an event, if it may concern a lock."""
         item = event.item
-        if event.kind is EventKind.PUT and (_names_lease(item.key, item.lease) or item.key.startswith(_SEMAPHORES)):
+        if event.kind is EventKind.PUT and _may_contend(item.key, item.lease):
             self._items[item.key] = item
         else:
             if not self.complete:
@@ -87,8 +86,10 @@ class LockIndex:
         return self._cycles
 
 
-def _names_lease(key: bytes, lease: int) -> bool:
-    return bool(lease) and key.rpartition(b"/")[2].startswith(b"%x" % lease)
+def _may_contend(key: bytes, lease: int) -> bool:
+    """The key of a lock names its lease, unless the lock was handed over. Such a key has the form ``<lease>-<n>``."""
+    tail = key.rpartition(b"/")[2]
+    return bool(lease) and (tail.startswith(b"%x" % lease) or _TICKET.fullmatch(tail) is not None)
 
 
 async def _read_all(names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:

@@ -27,13 +27,16 @@ from coord._core import events
 from coord._core.backend import Backend, Session
 from coord._core.callables import call
 from coord._core.coroutines import run_async, run_blocking
-from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.waiting import AsyncMailbox, async_in_thread
-from coord.errors import LeaseLost, LockLost, NotOwner
+from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
 from coord.ops import Compare
+from coord.recipes._base.client import call_deadline
 from coord.recipes._base.fencing import AsyncFencedTxn, owns
+from coord.recipes._base.handover import detach, has_value
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership
 
 logger = logging.getLogger("coord.lock")
@@ -63,7 +66,9 @@ class GuardBase(Checked):
 
     _released = False
     _loss_cause = ""  # set when a request or the release reveals a loss
-    _expires_at = math.inf  # when the client deletes the key of a job or a shard
+    _expires_at = math.inf  # when the client deletes the key, if the holding time is limited
+    _max_hold: float | None = None  # the duration with which `extend` restarts that limit
+    _value: bytes | None = None  # the value of the key, if it can be handed over
     _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
@@ -114,7 +119,9 @@ class GuardBase(Checked):
     @property
     def proof(self) -> tuple[Compare, ...]:
         """Transaction conditions that are true only while this guard owns the key."""
-        return (owns(self.key, self.fence),)
+        if self._value is None:
+            return (owns(self.key, self.fence),)
+        return owns(self.key, self.fence), has_value(self.key, self._value)
 
     @property
     def loss_type(self) -> type[LeaseLost]:
@@ -183,9 +190,23 @@ class GuardBase(Checked):
 
     def _expire_at(self, until: float) -> bool:
         """Schedule the client to release ownership at this time. Return False if it has already done so."""
-        limited = self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self)))
+        over = partial(notify_loss, weakref.ref(self))
+        limited = all(self._backend.limit(each.ticket, until, over) for each in self._places())
         self._expires_at = until if limited else min(until, self._expires_at)
         return limited
+
+    def _limit_hold(self, length: float) -> None:
+        """Start the timer of `max_hold`."""
+        self._max_hold = length
+        self._expire_at(self._backend.now() + length)
+
+    def _extend(self, duration: Duration | None, what: str) -> None:
+        """Restart the timer of a lock's `max_hold` or a job's visibility timeout."""
+        self.check()
+        if self._max_hold is not None:
+            length = self._max_hold if duration is None else seconds(duration, what)
+            if not self._expire_at(self._backend.now() + length):
+                raise self._loss()
 
     def _loss(self) -> LeaseLost:
         text = f"{self._kind.lower()} {self.name!r} was lost: {self.cause}"
@@ -278,6 +299,28 @@ class GuardBase(Checked):
                     event = events.Lost if self._loss_cause else events.Released
                     self._report_end(event, self._loss_cause or "released")
         return not self._loss_cause
+
+    async def _detach(self, ttl: float, deadline: float | None) -> str:
+        """End this guard and return the token for its key. If that fails, release the key."""
+        if self._value is None:
+            raise UsageError(f"only the guard of a plain lock can be detached, not {self!r}")
+        self.check()
+        backend, ticket = self._backend, self._ownership.ticket
+        if self._kept_in is not None and (guards := self._kept_in()) is not None:
+            guards.pop(self, None)
+        if not self._finish("detached"):
+            raise self._not_owner()
+        try:
+            owned = backend.hand_over(ticket, self._value)
+            token = await detach(Retrier(backend, deadline), self._ownership, self._value, ttl) if owned else None
+            if token is None:
+                self._loss_cause = self._session.cause or ("revoked" if owned else "overdue")
+                raise self._loss()
+        except BaseException:
+            await backend.withdraw(ticket)
+            raise
+        backend.spent(ticket, sent=backend.now())
+        return str(token)
 
     async def _withdraw(self) -> bool:
         """Delete the key. Return False if it was already gone, which reveals a loss since the last renewal."""
@@ -493,6 +536,35 @@ class AsyncGuard(AsyncBlockGuard):
         """
         self.check()
         return await async_in_thread(lambda: call(function, *args, **kwargs))
+
+    def extend(self, duration: Duration | None = None, /) -> None:
+        """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.
+
+        It has no effect if the holding time is not limited.
+
+        Raises:
+            LockLost: If ownership was lost.
+            NotOwner: If the guard was released.
+        """
+        self._extend(duration, "duration")
+
+    async def detach(self, *, ttl: Duration, timeout: Timeout = DEFAULT) -> str:
+        """Give up a plain lock without freeing it, and return a token with which any process can `adopt` it.
+
+        The guard ends, and leaving its block has no effect. If a request fails, the guard ends too, and the lock
+        becomes free: immediately, or after `ttl` at the latest.
+
+        Args:
+            ttl: How long the lock stays held if nobody adopts it, even if this process exits.
+            timeout: The timeout of the requests.
+
+        Raises:
+            LockLost: If ownership was lost.
+            NotOwner: If the guard was released.
+            UsageError: If this is not the guard of a plain lock, or `ttl` is invalid.
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        return await run_async(self._detach(ttl_seconds(ttl), call_deadline(self._backend, timeout)))
 
     async def release(self) -> bool:
         """Release the guard. If the server is unreachable, the client keeps trying in the background.

@@ -22,6 +22,9 @@ ROOT: Final = b"coord/"
 RWLOCKS: Final = b"rwlocks"
 SEMAPHORES: Final = b"semaphores"
 
+HANDED_OVER: Final = b'{"handover":"'
+"""How the value of a lock's key begins once the key has left the lease that it names."""
+
 # Go formats a lease ID with %x, so a negative ID begins with a minus sign.
 _CONTENDER: Final = re.compile(rb"-?[0-9a-f]{1,16}(?:-[0-9a-f]+)?")
 _SHARED_LOCK: Final = re.compile(rb"coord/(?:(rwlocks)/([^/]+)/[rw]|(semaphores)/([^/]+)/places)")
@@ -65,10 +68,10 @@ def is_contender(name: bytes, item: KeyValue) -> bool:
     """Return whether a key belongs to the wait queue of `name`.
 
     Unrelated keys such as ``users/12`` can look the same, but only a contender's key is attached to the lease that it
-    names.
+    names, or has a lease and is marked as handed over.
     """
     prefix = name + b"/"
-    return item.key.startswith(prefix) and _names_lease(item.key[len(prefix) :], item.lease)
+    return item.key.startswith(prefix) and _is_place(item.key[len(prefix) :], item)
 
 
 def looks_like_place(tail: bytes) -> bool:
@@ -76,9 +79,10 @@ def looks_like_place(tail: bytes) -> bool:
     return _CONTENDER.fullmatch(tail) is not None
 
 
-def _names_lease(tail: bytes, lease: int) -> bool:
-    place = b"%x" % lease
-    return bool(lease) and (tail == place or tail.startswith(place + b"-")) and looks_like_place(tail)
+def _is_place(tail: bytes, item: KeyValue) -> bool:
+    place = b"%x" % item.lease
+    marked = tail == place or tail.startswith(place + b"-") or item.value.startswith(HANDED_OVER)
+    return bool(item.lease) and marked and looks_like_place(tail)
 
 
 class PlaceIn(NamedTuple):
@@ -96,7 +100,7 @@ class PlaceIn(NamedTuple):
 def place_in(item: KeyValue) -> PlaceIn | None:
     """Return the lock that a key belongs to, or None if it is not a contender."""
     head, _, tail = item.key.rpartition(b"/")
-    if not head or not _names_lease(tail, item.lease):
+    if not head or not _is_place(tail, item):
         return None
     if not is_reserved(head):
         return PlaceIn(head, b"")
@@ -137,8 +141,3 @@ def both_of(name: bytes) -> bytes:
 def permits_of(name: bytes) -> bytes:
     """Return the prefix of a semaphore's contenders."""
     return own_range(SEMAPHORES, name) + b"/places"
-
-
-def permit_count_of(name: bytes) -> bytes:
-    """Return the key that stores a semaphore's number of permits."""
-    return own_range(SEMAPHORES, name) + b"/permits"

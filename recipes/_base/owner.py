@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from coord._core.keys import as_text
-from coord.recipes._base.records import PARSE_ERRORS
+from coord.recipes._base.records import PARSE_ERRORS, encode_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class OwnerInfo:
         client: The client's random ID.
         raw: The stored value.
         candidate: Whether it is a candidate in an election, rather than a holder or waiter of a lock.
+        label: The `label` passed to the lock.
     """
 
     host: str = ""
@@ -39,6 +40,7 @@ class OwnerInfo:
     client: str = ""
     raw: bytes = b""
     candidate: bool = False
+    label: str = ""
 
     def __str__(self) -> str:
         return f"{self.task or 'pid'} {self.pid} on {self.host}" if self.host else as_text(self.raw)
@@ -63,7 +65,12 @@ def describe_caller(client: object, task: str | None = None) -> bytes:
 
 def describe_candidate(client: object) -> bytes:
     """Like `describe_caller`, with a field that distinguishes an election from a lock."""
-    return describe_caller(client).removesuffix(b"}") + b',"candidate":true}'
+    return with_fields(describe_caller(client), candidate=True)
+
+
+def with_fields(description: bytes, **fields: object) -> bytes:
+    """Append fields to the result of `describe_caller`."""
+    return description[:-1] + b"," + encode_json(fields)[1:]
 
 
 def parse_owner(value: bytes) -> OwnerInfo:
@@ -79,6 +86,7 @@ def parse_owner(value: bytes) -> OwnerInfo:
             client=str(fields.get("client", "")),
             raw=value,
             candidate=fields.get("candidate") is True,
+            label=str(fields.get("label", "")),
         )
     except PARSE_ERRORS:
         return OwnerInfo(raw=value)

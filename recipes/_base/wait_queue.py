@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.keys import as_text, prefix_end
-from coord._core.model import Joined, KeyValue, RangeResult, TxnResult
+from coord._core.model import Joined, KeyValue, TxnResult
 from coord._core.ops import Join
 from coord.errors import CallTimeout, ClosedError, ForkedError, HistoryLost, LeaseLost, LockTimeout
 from coord.ops import Get, Order, Target, Txn
@@ -40,6 +40,20 @@ class Ownership(NamedTuple):
     ticket: Ticket
     fence: int
     waited: float = 0.0
+
+
+class Place(NamedTuple):
+    """A key that has just joined a queue.
+
+    Attributes:
+        fence: Its create revision.
+        first: Whether it is known that the caller may enter.
+        blockers: The keys that it has to wait for, newest first; empty if they are unknown.
+    """
+
+    fence: int
+    first: bool
+    blockers: Sequence[KeyValue] = ()
 
 
 class PlaceLost(Exception):
@@ -116,6 +130,7 @@ class WaitQueue:
 
     _backend: Backend
     _rules: QueueRules
+    _window = 1  # how many of the keys ahead decide whether a contender has to wait; 0 for all
 
     async def take(self, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]) -> G:
         """Join the queue, wait to be first and return ``own(ownership)``. On failure, the key is deleted.
@@ -137,8 +152,10 @@ class WaitQueue:
         waiter, joined = Waiter(), self._backend.now()
         ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
         try:
-            fence, first = await self._join(ticket, value, retrier)
+            fence, first, blockers = await self._join(ticket, value, retrier)
             first = first or await self._wait_for_own_lock(ticket, fence, options)
+            if blockers and not first:
+                await self._wait_behind(blockers, ticket, fence + 1, options, retrier)
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
@@ -149,14 +166,18 @@ class WaitQueue:
             await self._backend.withdraw(ticket)
             raise
 
-    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> tuple[int, bool]:
-        """Create the key unless it exists. Return its create revision and whether it is known to be first."""
-        request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end)
+    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Place:
+        """Create the key unless it exists, and read the keys ahead in the same transaction."""
+        request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end, self._window)
         claim: Callable[..., Awaitable[Any]] = partial(self._backend.claim, ticket, request)
         joined: Joined = await retrier.repeat(claim)
-        if not joined.fence:  # possible only if the server violates atomicity
+        fence, ahead = joined
+        if not fence:  # possible only if the server violates atomicity
             raise PlaceLost
-        return joined
+        if ahead is None or (ahead and not all(map(self._rules.is_rival, ahead))):
+            return Place(fence, False)
+        blockers = self._blockers(ahead)
+        return Place(fence, not blockers, blockers)
 
     async def _wait_for_own_lock(self, ticket: Ticket, fence: int, options: AcquireOptions) -> bool:
         """If the caller itself holds the lock, wait briefly and then log a warning. Return whether the wait is over.
@@ -180,17 +201,30 @@ class WaitQueue:
         return False
 
     async def _advance(self, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
-        """Return True if no contender is ahead. Otherwise wait until that may have changed."""
-        seen = await retrier.txn(Txn(then=(Get(ticket.key, keys_only=True), self._ahead(fence, 1))))
+        """Return True if no contender blocks this one. Otherwise wait until that may have changed.
+
+        This read is needed even after the predecessor has gone, because it may have been a waiter that gave up.
+        """
+        seen = await retrier.txn(Txn(then=(Get(ticket.key, keys_only=True), self._ahead(fence, self._window))))
         check_place(seen, fence)
-        predecessor = await self._predecessor(seen.range(1), fence, retrier)
-        if predecessor is None:
-            return True
+        ahead = seen.range(1).items
+        if not all(map(self._rules.is_rival, ahead)):
+            ahead = await self._rivals_ahead(fence, retrier)
+        if blockers := self._blockers(ahead):
+            await self._wait_behind(blockers, ticket, seen.header.revision + 1, options, retrier)
+        return not blockers
+
+    def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
+        """Return the keys to wait for, given the contenders ahead, newest first. Without any, the caller may enter."""
+        return ahead[:1]
+
+    async def _wait_behind(
+        self, blockers: Sequence[KeyValue], ticket: Ticket, revision: int, options: AcquireOptions, retrier: Retrier
+    ) -> None:
         if not options.wait:
             raise not_acquired(self._rules.name)
         # Also watch our own key, which can be deleted while the predecessor's remains for hours.
-        await self._wait_gone((predecessor, ticket.key), seen.header.revision + 1, retrier)
-        return False
+        await self._wait_gone(blockers, ticket.key, revision, retrier)
 
     def _ahead(self, fence: int, limit: int) -> Get:
         """Return the request for the keys created before `fence`, newest first.
@@ -200,18 +234,11 @@ class WaitQueue:
         start, end = self._rules.start, self._rules.end
         return Get(start, end, limit=limit, order=Order.DESCEND, target=Target.CREATE, max_create_revision=fence - 1)
 
-    async def _predecessor(self, seen: RangeResult, fence: int, retrier: Retrier) -> bytes | None:
-        """Return the key of the contender directly ahead, given the newest key ahead."""
-        newest = seen.first
-        if newest is not None and not self._rules.is_rival(newest):
-            newest = next(iter(await self._rivals_ahead(fence, retrier)), None)
-        return None if newest is None else newest.key
-
     async def _rivals_ahead(self, fence: int, retrier: Retrier) -> list[KeyValue]:
         return self._rivals((await retrier.txn(Txn(then=(self._ahead(fence, 0),)))).range(0).items)
 
-    async def _wait_gone(self, keys: Sequence[bytes], from_revision: int, retrier: Retrier) -> None:
-        await retrier.watch([WatchTarget(key, puts=False) for key in keys], from_revision, lambda _: True)
+    async def _wait_gone(self, blockers: Sequence[KeyValue], own: bytes, from_revision: int, retrier: Retrier) -> None:
+        await retrier.watch(deletions_of(blockers[0].key, own), from_revision, lambda _: True)
 
     async def places(self, deadline: float | None, limit: int = 0) -> list[KeyValue]:
         """Return the keys of the owner and the waiters, oldest first, reading at most `limit` keys."""
@@ -254,6 +281,11 @@ async def with_session(
                 raise ForkedError("the client was created in the parent process") from loss
             if loss.cause not in ("expired", "unreachable", "revoked"):
                 raise
+
+
+def deletions_of(*keys: bytes) -> list[WatchTarget]:
+    """Return the watch targets for the deletion of these keys."""
+    return [WatchTarget(key, puts=False) for key in keys]
 
 
 def not_acquired(name: bytes) -> LockTimeout:

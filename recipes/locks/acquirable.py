@@ -14,13 +14,14 @@ from typing import Any, Final, Literal, ParamSpec, TypeVar, overload
 from coord._core.backend import Backend
 from coord._core.callables import async_call
 from coord._core.coroutines import run_async
-from coord._core.durations import Timeout
+from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
-from coord.recipes._base.client import call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.contended import AsyncGuarded, async_check_guarded
 from coord.recipes._base.guard import AsyncGuard, live_guards
-from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.names import check_text
+from coord.recipes._base.owner import describe_caller, with_fields
 from coord.recipes._base.retry import PROBE_SECONDS
 from coord.recipes._base.wait_queue import WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
@@ -29,6 +30,8 @@ from coord.recipes.locks.contenders import Contender, lock_contenders
 P = ParamSpec("P")
 R = TypeVar("R")
 A = TypeVar("A", bound=AsyncGuard)
+
+MAX_LABEL: Final = 200
 
 HOLDER_KEYS: Final = 100
 """How many keys are read to find the holder. Unrelated keys under the lock's name may be older than the holder's."""
@@ -45,6 +48,25 @@ class AsyncAcquirable(AsyncGuarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]
+
+    def __init__(
+        self,
+        client: RecipeClient,
+        name: str | bytes,
+        *,
+        ttl: Duration = 10,
+        timeout: Timeout = DEFAULT,
+        on_lost: Callable[[A], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
+    ) -> None:
+        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
+        if self._max_hold == 0:
+            raise UsageError("max_hold must be greater than 0; pass None for no limit")
+        if label is not None and len(check_text(label, "label")) > MAX_LABEL:
+            raise UsageError(f"label must be at most {MAX_LABEL} characters, got {len(label)}")
+        self._label = label
 
     @overload
     def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> Coroutine[Any, Any, A]: ...
@@ -119,7 +141,7 @@ class AsyncAcquirable(AsyncGuarded[A]):
         return NotOwner(f"{self.name!r} {text}", name=self.name)
 
     async def locked(self, *, timeout: Timeout = DEFAULT) -> bool:
-        """Check on the server whether any client holds the lock or, for a semaphore, whether all permits are taken.
+        """Check on the server whether any client holds the lock or, for a semaphore, whether acquiring would block.
 
         Raises:
             RequestError: If the request fails.
@@ -191,9 +213,14 @@ class AsyncAcquirable(AsyncGuarded[A]):
     def _wait_time(timeout: Timeout) -> Timeout:
         return None if timeout == -1 else timeout
 
+    def _describe(self, task: str | None = None) -> bytes:
+        """Return the value of the caller's key."""
+        description = describe_caller(self._client, task)
+        return description if self._label is None else with_fields(description, label=self._label)
+
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
-        return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
+        return await run_async(self._queue(backend).take(self._describe(), options, own))
 
     async def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
         backend = self._client._backend
@@ -206,6 +233,8 @@ class AsyncAcquirable(AsyncGuarded[A]):
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
         guard._acquirer, guard._scopes = caller, self._scopes()
+        if self._max_hold is not None:
+            guard._limit_hold(self._max_hold)
         return guard
 
     async def _with_holder(self, late: LockTimeout) -> LockTimeout:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from coord._core.model import KeyValue
 from coord.recipes._base.keys import writers_of
 from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes.locks.permits import count_admitted, parse_demand
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,7 @@ class Contender:
         lease: The ID of the lease that the key is attached to.
         mode: "lock", "read", "write" or "permit".
         holds: True for a holder, False for a waiter.
+        permits: How many permits of a semaphore it holds or waits for, otherwise 0.
     """
 
     position: int
@@ -31,6 +33,7 @@ class Contender:
     lease: int
     mode: str
     holds: bool
+    permits: int = 0
 
 
 def lock_contenders(items: Iterable[KeyValue]) -> list[Contender]:
@@ -49,10 +52,16 @@ def rwlock_contenders(name: bytes, items: Iterable[KeyValue]) -> list[Contender]
     return contenders
 
 
-def semaphore_contenders(items: Iterable[KeyValue], permits: int) -> list[Contender]:
-    """Describe the keys of a semaphore. The first `permits` are the holders."""
-    return [_contender(position, item, "permit", position < permits) for position, item in enumerate(items)]
+def semaphore_contenders(items: Sequence[KeyValue]) -> list[Contender]:
+    """Describe the keys of a semaphore, oldest first."""
+    demands = [parse_demand(item.value) for item in items]
+    holders = count_admitted(demands)
+    return [
+        _contender(position, item, "permit", position < holders, demands[position].permits)
+        for position, item in enumerate(items)
+    ]
 
 
-def _contender(position: int, item: KeyValue, mode: str, holds: bool) -> Contender:
-    return Contender(position, parse_owner(item.value), item.key, item.create_revision, item.lease, mode, holds)
+def _contender(position: int, item: KeyValue, mode: str, holds: bool, permits: int = 0) -> Contender:
+    owner = parse_owner(item.value)
+    return Contender(position, owner, item.key, item.create_revision, item.lease, mode, holds, permits)

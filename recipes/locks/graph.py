@@ -30,12 +30,11 @@ from coord.recipes._base.keys import (
     is_reserved,
     looks_like_place,
     own_range,
-    permit_count_of,
     place_in,
 )
 from coord.recipes._base.retry import read_keys
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
-from coord.recipes.locks.semaphore import parse_count
+from coord.recipes.locks.permits import parse_demand
 
 PAGE: Final = 1000  # keys per read
 Edges = Mapping[str, Mapping[str, "LockWait"]]  # by waiter and blocker
@@ -70,7 +69,7 @@ class LockState:
         name: The name of the lock.
         kind: "lock" (also for an election), "rwlock" or "semaphore".
         contenders: Holders and waiters, in order of arrival.
-        permits: The number of permits of a semaphore, otherwise 0.
+        permits: The highest limit among a semaphore's holders, otherwise 0.
     """
 
     name: str
@@ -122,11 +121,10 @@ class LockGraph:
     def from_items(cls, items: Iterable[KeyValue], revision: int) -> LockGraph:
         """Build the graph from keys that the caller already has, for example from a watch.
 
-        `items` must include the contenders and the permits of their semaphores. Other keys are ignored.
+        `items` must include the contenders. Other keys are ignored.
         """
-        by_key = {item.key: item for item in items}
-        places = _group(by_key.values())
-        locks = [_lock(name, kind, found, by_key) for (name, kind), found in places.items()]
+        places = _group({item.key: item for item in items}.values())
+        locks = [_lock(name, kind, found) for (name, kind), found in places.items()]
         return cls(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
 
     def waits(self) -> list[LockWait]:
@@ -237,9 +235,7 @@ async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, 
     # etcd 3.7 omits the lease from keys-only reads, and only the lease distinguishes a contender from other data.
     send = partial(backend.txn, deadline=deadline)
     items = (await read_keys(send, sorted(filter(_may_contend, set(keys))), revision)).values()
-    semaphores = [permit_count_of(name) for name, kind in _group(items) if kind == "semaphore"]
-    counts = await read_keys(send, semaphores, revision)
-    return LockGraph.from_items([*items, *counts.values()], revision)
+    return LockGraph.from_items(items, revision)
 
 
 def _group(items: Iterable[KeyValue]) -> dict[tuple[bytes, str], list[KeyValue]]:
@@ -254,14 +250,14 @@ def _group(items: Iterable[KeyValue]) -> dict[tuple[bytes, str], list[KeyValue]]
 _KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}
 
 
-def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[bytes, KeyValue]) -> LockState:
+def _lock(name: bytes, kind: str, items: Sequence[KeyValue]) -> LockState:
     text = as_text(name)
     if kind == "rwlock":
         return LockState(text, kind, tuple(rwlock_contenders(name, items)))
     if kind == "semaphore":
-        count = counts.get(permit_count_of(name))
-        permits = (0 if count is None else parse_count(count.value)) or 1
-        return LockState(text, kind, tuple(semaphore_contenders(items, permits)), permits)
+        contenders = tuple(semaphore_contenders(items))
+        limit = max(parse_demand(each.owner.raw).limit for each in contenders if each.holds)
+        return LockState(text, kind, contenders, limit)
     return LockState(text, kind, tuple(lock_contenders(items)))
 
 

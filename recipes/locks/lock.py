@@ -5,7 +5,12 @@ The algorithm is in `coord.recipes._base.wait_queue`, and the methods are in `co
 
 from __future__ import annotations
 
+from functools import partial
+
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
 from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
 
 
@@ -18,10 +23,13 @@ class AsyncLock(AsyncAcquirable[AsyncGuard]):
     Args:
         name: The name of the lock.
         ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
-            the lock can be held.
+            the lock can be held; see `max_hold`.
         timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
         on_lost: Called with the guard if the lock is lost. It runs on the event loop in asyncio, or in a new thread in
             blocking code.
+        max_hold: If given, the lock is lost this long after it was acquired, unless ``held.extend()`` restarts the
+            timer. An asyncio block is then cancelled, but blocking code keeps running without the lock.
+        label: A short text, such as a task ID, that ``coord locks`` and the console show.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -35,4 +43,8 @@ class AsyncLock(AsyncAcquirable[AsyncGuard]):
         True
     """
 
-    _guard = AsyncGuard
+    async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncGuard:
+        value, own = self._describe(), partial(AsyncGuard, backend, self.name, on_lost=self._on_lost)
+        guard = await run_async(self._queue(backend).take(value, options, own))
+        guard._value = value
+        return guard

@@ -1,14 +1,15 @@
 """Several locks, acquired together or not at all.
 
-The locks are acquired one by one in sorted order, so callers with overlapping sets cannot deadlock. A caller that times
-out or fails releases the locks that it has already acquired.
+The locks are acquired one by one in sorted order, so callers with overlapping sets cannot deadlock. Both sides of a
+read/write lock have the same position in that order. A caller that times out or fails releases the locks that it has
+already acquired.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
@@ -20,32 +21,66 @@ from coord.ops import Compare, Txn
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase
-from coord.recipes._base.keys import check_unreserved
+from coord.recipes._base.keys import both_of, check_unreserved
 from coord.recipes._base.names import encode_name
-from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, WaitQueue, lock_rules, with_session
+from coord.recipes._base.wait_queue import (
+    Ownership,
+    PlaceLost,
+    QueueRules,
+    Turn,
+    WaitQueue,
+    lock_rules,
+    reader_rules,
+    with_session,
+    writer_rules,
+)
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
-from coord.recipes.locks.contenders import Contender, lock_contenders
+from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders
 
 G = TypeVar("G")
-Won = Mapping[str, Ownership]
 
 MAX_NAMES: Final = 100
 """etcd allows 128 conditions in a transaction, and a fenced write needs one for each name."""
 
 
+class Member(NamedTuple):
+    """One lock of a set. `mode` is "lock", "read" or "write"."""
+
+    name: bytes
+    mode: str = "lock"
+
+    @property
+    def rules(self) -> QueueRules:
+        """The queue that it is acquired in."""
+        return _RULES[self.mode](self.name)
+
+    @property
+    def scope(self) -> bytes:
+        """Identifies the lock, regardless of the side."""
+        return self.name if self.mode == "lock" else both_of(self.name)
+
+
+Won = Mapping[Member, Ownership]
+
+_RULES: Final[Mapping[str, Callable[[bytes], QueueRules]]] = {
+    "lock": lock_rules,
+    "read": reader_rules,
+    "write": writer_rules,
+}
+
+
 async def take_all(
-    backend: Backend, names: Sequence[bytes], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
+    backend: Backend, members: Sequence[Member], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
 ) -> G:
     """Like `WaitQueue.take`, for several names. If one of them is lost in the meantime, start over."""
 
     async def attempt(session: Session) -> G:
         kept: list[Turn] = []
         try:
-            for name in names:
-                kept.append(await WaitQueue(backend, lock_rules(name)).take_with(session, value, options, Turn))
-            won = {as_text(name): each.place for name, each in zip(names, kept, strict=True)}
+            for member in members:
+                kept.append(await WaitQueue(backend, member.rules).take_with(session, value, options, Turn))
+            won = {member: each.place for member, each in zip(members, kept, strict=True)}
             # The first key may have been deleted during the wait for the last.
             retrier = options.retrier(backend, session)
             if len(kept) > 1 and not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
@@ -59,7 +94,7 @@ async def take_all(
             await backend.withdraw(*(each.place.ticket for each in kept))
             raise
 
-    return await with_session(backend, options, attempt, b", ".join(names))
+    return await with_session(backend, options, attempt, b", ".join(each.name for each in members))
 
 
 def proof_of(won: Won) -> tuple[Compare, ...]:
@@ -67,12 +102,20 @@ def proof_of(won: Won) -> tuple[Compare, ...]:
     return tuple(owns(each.ticket.key, each.fence) for each in won.values())
 
 
-def in_order(names: Sequence[str | bytes]) -> list[bytes]:
-    """Validate, deduplicate and sort the names."""
-    keys = sorted({check_unreserved(encode_name(name, "a lock")) for name in names})
-    if not 1 <= len(keys) <= MAX_NAMES:
-        raise UsageError(f"expected 1 to {MAX_NAMES} names, got {len(keys)}")
-    return keys
+def in_order(names: Iterable[str | bytes], modes: Iterable[str]) -> list[Member]:
+    """Validate, deduplicate and sort the locks. A name that is both read and written is taken for writing."""
+    keys = [check_unreserved(encode_name(name, "a lock")) for name in names]
+    wanted = set(map(Member, keys, modes))
+    members = sorted(each for each in wanted if each.mode != "read" or Member(each.name, "write") not in wanted)
+    if not 1 <= len(members) <= MAX_NAMES:
+        raise UsageError(f"expected 1 to {MAX_NAMES} names, got {len(members)}")
+    return members
+
+
+def _listed(names: Iterable[str | bytes], what: str) -> list[str | bytes]:
+    if isinstance(names, (str, bytes)) or not isinstance(names, Iterable):
+        raise UsageError(f"{what} must be a list of names, got {names!r}")
+    return list(names)
 
 
 class MultiGuardBase(GuardBase):
@@ -85,13 +128,13 @@ class MultiGuardBase(GuardBase):
 
     @property
     def fences(self) -> Mapping[str, int]:
-        """The fencing token of each lock."""
-        return {name: each.fence for name, each in self._won.items()}
+        """The fencing token of each lock. If a read/write lock and a plain lock share a name, that of the former."""
+        return {as_text(member.name): each.fence for member, each in self._won.items()}
 
     @property
     def keys(self) -> Mapping[str, bytes]:
         """The owned key of each lock."""
-        return {name: each.ticket.key for name, each in self._won.items()}
+        return {as_text(member.name): each.ticket.key for member, each in self._won.items()}
 
     @property
     def proof(self) -> tuple[Compare, ...]:
@@ -112,13 +155,17 @@ class AsyncMultiGuard(MultiGuardBase, AsyncGuard):
 class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
     """Several locks, acquired together: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter.
 
     Args:
-        names: The names of up to 100 locks.
+        names: The names of ordinary locks; see `lock`. There may be up to 100 names in total.
+        read: The names of read/write locks to acquire for reading; see `rwlock`.
+        write: The names of read/write locks to acquire for writing, even if they are also in `read`.
         ttl: As for `lock`.
         timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
+        max_hold: As for `lock`. It applies to all locks, from when the last one was acquired.
+        label: As for `lock`.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -135,30 +182,39 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
         self,
         client: RecipeClient,
         *names: str | bytes,
+        read: Iterable[str | bytes] = (),
+        write: Iterable[str | bytes] = (),
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        super().__init__(client, in_order(names)[0], ttl=ttl, timeout=timeout, on_lost=on_lost)
+        read, write = _listed(read, "read"), _listed(write, "write")
+        self._modes = ["lock"] * len(names) + ["read"] * len(read) + ["write"] * len(write)
+        names = (*names, *read, *write)
+        first = in_order(names, self._modes)[0].name
+        super().__init__(client, first, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self._set_name(*names)
 
     def _set_name(self, *names: str | bytes) -> None:
-        self._names = in_order(names)
-        super()._set_name(b", ".join(self._names))
+        self._members = in_order(names, self._modes)
+        super()._set_name(b", ".join(each.name for each in self._members))
         self._templates = names
 
     def _scopes(self) -> Collection[bytes]:
-        return self._names
+        return [each.scope for each in self._members]
 
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncMultiGuard:
         own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)
-        return await run_async(take_all(backend, self._names, describe_caller(self._client), options, own))
+        return await run_async(take_all(backend, self._members, self._describe(), options, own))
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         """Return the contenders of the first lock that is held."""
         backend = self._client._backend
         deadline = call_deadline(backend, timeout)
-        for name in self._names:
-            if places := await run_async(WaitQueue(backend, lock_rules(name)).places(deadline, limit)):
-                return lock_contenders(places)
+        for name, mode in self._members:
+            everybody = WaitQueue(backend, lock_rules(name) if mode == "lock" else writer_rules(name))
+            if places := await run_async(everybody.places(deadline, limit)):
+                return lock_contenders(places) if mode == "lock" else rwlock_contenders(name, places)
         return []

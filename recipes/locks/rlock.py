@@ -6,6 +6,7 @@ released. Owners are scoped to a client. To other clients it is an ordinary lock
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Hashable
@@ -23,7 +24,6 @@ from coord.errors import LockLost, LockTimeout
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.names import check_text
-from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import Ownership
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.locks.acquirable import AsyncAcquirable
@@ -38,35 +38,47 @@ class SharedHold:
     Attributes:
         ownership: The position in the queue.
         gone: Whether the server has reported the key as deleted.
+        expires_at: When `max_hold` ends the ownership.
     """
 
     def __init__(self, lock: AbstractContextManager[object], ownership: Ownership) -> None:
         self.ownership = ownership
         self.gone = False
+        self.expires_at = math.inf
         self._lock = lock
-        self.guards: weakref.WeakSet[GuardBase] = weakref.WeakSet()
+        self.guards: weakref.WeakValueDictionary[int, GuardBase] = weakref.WeakValueDictionary()
         self.ended = False
+
+    @property
+    def cause(self) -> str:
+        """Why the key is gone although its lease is valid."""
+        return next((guard.cause for guard in self.members() if guard.cause), "revoked")
 
     def join(self, guard: GuardBase) -> bool:
         """Add a guard. Return False if the last one has already been released, or the key is gone."""
         with self._lock:
             joins = not (self.ended or self.gone)
             if joins:
-                self.guards.add(guard)
+                self.guards[guard._serial] = guard
+                guard._expires_at = self.expires_at
             return joins
 
     def leave(self, guard: GuardBase) -> bool:
         """Remove a guard, and return whether it was the last one."""
         with self._lock:
-            self.guards.discard(guard)
+            self.guards.pop(guard._serial, None)
             self.ended = not self.guards
             return self.ended
+
+    def members(self) -> list[GuardBase]:
+        """Return all guards. This does not take the mutex, so the keepalive thread may call it."""
+        return [guard for each in self.guards.valuerefs() if (guard := each()) is not None]
 
     def end(self) -> list[GuardBase]:
         """Mark the key as deleted and return all guards."""
         with self._lock:
             self.gone = True
-            return list(self.guards)
+            return self.members()
 
 
 class Holds:
@@ -93,7 +105,7 @@ class Holds:
             return None
         session = found.ownership.ticket.session
         if found.gone or session.state is LeaseState.LOST:
-            name, cause = owner[0].decode("utf-8", "backslashreplace"), session.cause or "revoked"
+            name, cause = owner[0].decode("utf-8", "backslashreplace"), session.cause or found.cause
             text = f"lock {name!r} was lost while it was held: {cause}"
             raise LockLost(text, cause=cause, lease=session.lease, name=name, fence=found.ownership.fence)
         return found
@@ -126,6 +138,21 @@ class ReentrantBase(GuardBase):
         """The number of guards that the owner currently holds."""
         return len(self._hold.guards)
 
+    def _limit_hold(self, length: float) -> None:
+        self._max_hold = length
+        if self._hold.expires_at == math.inf:
+            super()._limit_hold(length)
+
+    def _expire_at(self, until: float) -> bool:
+        """Set the limit of all guards of the owner."""
+        hold = self._hold
+        if not self._backend.limit(hold.ownership.ticket, until, partial(_notify_overdue, weakref.ref(hold))):
+            return False
+        hold.expires_at = until
+        for guard in hold.members():
+            guard._expires_at = until
+        return True
+
     def _mark_lost(self) -> None:
         """Mark all guards of the owner as lost."""
         for guard in self._hold.end():
@@ -141,6 +168,13 @@ class ReentrantBase(GuardBase):
         if self._ownership.ticket.session.cause != "forked" and self._hold.leave(self):
             return await super()._withdraw()
         return True
+
+
+def _notify_overdue(reference: weakref.ref[SharedHold]) -> None:
+    if (hold := reference()) is not None:
+        hold.gone = True
+        for guard in hold.members():
+            guard._notify_loss()
 
 
 class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
@@ -165,6 +199,8 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
         ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
+        max_hold: As for `lock`. Nested acquisitions share one timer, and do not restart it.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name or the owner is empty, or a duration is invalid.
@@ -187,8 +223,10 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self._owner = None if owner is None else check_text(owner, "owner")
 
     def _caller(self) -> Hashable:
@@ -203,7 +241,7 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
         if not await async_acquire_lock(gate, left if options.wait else 0.0):
             raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)
         try:
-            acquire = partial(self._queue(backend).take, describe_caller(self._client, self._owner), options)
+            acquire = partial(self._queue(backend).take, self._describe(self._owner), options)
             while True:
                 hold = await run_async(holds.find_or_take(owner, acquire))
                 guard = AsyncReentrantGuard(backend, self.name, hold, self._on_lost)

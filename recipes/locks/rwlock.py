@@ -18,12 +18,14 @@ from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import both_of
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
+from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
-from coord.recipes.locks.lock import AsyncLock
 
 
-class _AsyncSide(AsyncLock):
+class _AsyncSide(AsyncAcquirable[AsyncGuard]):
     """One side of a read/write lock. Its contenders are those of both sides."""
+
+    _guard = AsyncGuard
 
     def _scopes(self) -> Collection[bytes]:
         return (both_of(self._key),)
@@ -59,6 +61,8 @@ class AsyncRWLock(Checked):
         ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
+        max_hold: As for `lock`.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -82,9 +86,15 @@ class AsyncRWLock(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        self._read = AsyncReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._write = AsyncWriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self._read = AsyncReadLock(
+            client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+        )
+        self._write = AsyncWriteLock(
+            client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+        )
         self.name: Final = self._read.name
 
     def __repr__(self) -> str:

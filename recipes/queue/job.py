@@ -58,7 +58,7 @@ class JobBase(GuardBase, Generic[ItemT]):
         self.value, self.put_at = claim.content.value, claim.content.put_at
         self._claim = claim
         self._backoff = backoff
-        self._visibility_timeout = visibility_timeout
+        self._max_hold = visibility_timeout
         super().__init__(claim.backend, claim.requeuer.keys.queue, claim.place, on_lost)
 
     @cached_property
@@ -85,13 +85,7 @@ class JobBase(GuardBase, Generic[ItemT]):
             JobLost: If the job was lost.
             NotOwner: If the job has already been acknowledged or requeued.
         """
-        self.check()
-        if (length := self._visibility_timeout) is None:
-            return
-        if visibility_timeout is not None:
-            length = seconds(visibility_timeout, "visibility_timeout")
-        if not self._expire_at(self._backend.now() + length):
-            raise self._loss()
+        self._extend(visibility_timeout, "visibility_timeout")
 
     def _loss(self) -> LeaseLost:
         text = f"job {self.id!r} in queue {self.name!r} was lost: {self.cause}"

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from coord._core.backend import Backend, WatchTarget
+from coord._core.backend import Backend
+from coord._core.model import KeyValue
 from coord.errors import CallTimeout, Compacted
 from coord.ops import Delete, Txn
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, election_rules
+from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, deletions_of, election_rules
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.requeue import Requeuer
 
@@ -33,9 +34,9 @@ class Standby(WaitQueue):
         self._head = head
         self._requeuer = requeuer
 
-    async def _wait_gone(self, keys: Sequence[bytes], from_revision: int, retrier: Retrier) -> None:
+    async def _wait_gone(self, blockers: Sequence[KeyValue], own: bytes, from_revision: int, retrier: Retrier) -> None:
         """Also raise `PlaceLost` if a job is left waiting, so that the call starts over and takes it."""
-        targets = [WatchTarget(key, puts=False) for key in keys]
+        targets = deletions_of(blockers[0].key, own)
         with closing(self._backend.watch(targets, from_revision=from_revision)) as watch, suppress(Compacted):
             while True:
                 check_at = self._backend.now() + CHECK_SECONDS

@@ -44,6 +44,11 @@ def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
         ]
 
 
+def test_locks_shows_labels(cli, client):
+    with client.lock("stock", label="task-7"):
+        assert [line.split()[-1] for line in cli("locks")[1].splitlines()] == ["LABEL", "task-7"]
+
+
 def test_drain(cli, client):
     with client.register("orders", "a:1"):
         assert cli("drain", "add", "orders", "a:1", "--reason", "update", "--duration", "1h")[:2] == (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable
+from contextlib import ExitStack
 
 import pytest
 
@@ -83,3 +84,49 @@ def test_we_wait_for_etcdctl(
             held.release()
         finally:
             command.kill()
+
+
+def test_waiters_stay_behind_a_lock_that_is_handed_over(
+    client: coord.Client, other: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]]
+) -> None:
+    """A waiter of each kind arrives before and after each step. Each must see the adopter's last write."""
+    lock, joins = other.lock("stock", timeout=PATIENCE), []
+
+    def read() -> str:
+        with lock:
+            found = other.get("state")
+            return found.text if found else ""
+
+    def arrive() -> None:
+        waiting = len(lock.contenders())
+        joins.append(in_thread(read))
+        until(lambda: len(lock.contenders()) == waiting + 1, "our waiter has joined")
+        argv = etcdctl(
+            "lock", f"{prefix.decode()}stock", "--", *etcdctl("get", f"{prefix.decode()}state", "--print-value-only")
+        )
+        command = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
+        stack.callback(command.kill)
+        joins.append(lambda: command.communicate(timeout=PATIENCE)[0].strip())
+        until(lambda: len(lock.contenders()) == waiting + 2, "etcdctl has joined")
+
+    with ExitStack() as stack:
+        first = client.lock("stock").acquire()
+        arrive()
+        token = first.detach(ttl=60)
+        arrive()
+        with other.adopt(token) as held:
+            arrive()
+            assert held.fence == first.fence
+            held.put("state", "done")
+        assert [join() for join in joins] == ["done"] * 6
+
+
+@pytest.mark.parametrize("adopted", [False, True])
+def test_a_lock_that_was_handed_over_blocks_its_first_waiter(
+    client: coord.Client, other: coord.Client, adopted: bool
+) -> None:
+    token = client.lock("stock").acquire().detach(ttl=60)
+    held = other.adopt(token).acquire() if adopted else None
+    assert client.lock("stock").acquire(timeout=0.1) is False
+    assert (held or other.adopt(token).acquire()).release()
+    assert client.lock("stock").contenders() == []

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import threading
 
-import pytest
-
 import coord
-from coord.errors import UsageError
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -38,13 +35,12 @@ def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client)
     assert client.semaphore("pool", 2).contenders() == []
 
 
-def test_another_number_and_resize(client: coord.Client, other: coord.Client) -> None:
-    held = client.semaphore("pool", 1).acquire()
-    with pytest.raises(UsageError) as caught:
-        other.semaphore("pool", 2).acquire()
-    assert caught.value.stored == 1
-    waiting = in_thread(lambda: other.semaphore("pool", 1, timeout=PATIENCE).acquire())
-    until(lambda: len(client.semaphore("pool", 1).contenders()) == 2, "the other stands in the queue")
-    client.semaphore("pool", 1).resize(2)
-    waiting().release()
-    held.release()
+def test_one_release_admits_several_waiters(client: coord.Client, other: coord.Client) -> None:
+    for limit in (3, 30):  # waiters watch single keys, or the whole queue
+        held = client.semaphore("pool", limit, permits=limit).acquire()
+        waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]
+        until(lambda: len(client.semaphore("pool").contenders()) == 4, "all are waiting")
+        held.release()
+        for permit in [each() for each in waiting]:
+            permit.release()
+    assert not list(client.scan(""))

@@ -130,19 +130,22 @@ async def tickets_are_never_the_same(bench: Bench) -> None:
 
 
 @scenario
-async def joining_counts_who_was_there_and_finds_what_it_did_before(bench: Bench) -> None:
+async def joining_reads_who_was_there_and_finds_what_it_did_before(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(5, deadline=soon(backend))
-    for is_first in (True, False):
+    ahead: list[bytes] = []
+    for _ in range(3):
         ticket = backend.ticket(session, b"t/name")
         request = Join(ticket.key, b"me", session.lease, b"t/name/", b"t/name0")
         joined = await backend.claim(ticket, request, deadline=soon(backend))
-        assert joined.first is is_first
+        assert joined.ahead is not None
+        assert [(item.key, item.lease) for item in joined.ahead] == [(key, session.lease) for key in ahead]
+        ahead = [ticket.key]
         found = (await bench.other.range(Get(ticket.key), deadline=soon(backend))).first
         assert found is not None
         assert (found.value, found.lease, found.create_revision) == (b"me", session.lease, joined.fence)
         again = await backend.claim(ticket, request._replace(value=b"you"), deadline=soon(backend))
-        assert again == (joined.fence, False)
+        assert again == (joined.fence, None)
         assert await read(bench.other, ticket.key) == b"me"
 
 

@@ -18,7 +18,7 @@ from coord._core.backend import Session
 from coord._core.model import DeleteResult, LeaseInfo, RangeResult
 from coord._core.waiting import Listen, OneShotEvent
 from coord.errors import CallTimeout, ClosedError, CoordError
-from coord.ops import Delete, Get, Txn
+from coord.ops import Compare, Delete, Get, Txn
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.health import Check
 from coord.recipes.registry.instance import Instance
@@ -206,8 +206,8 @@ class DirectBackend(BackendBase):
         self.place.server.expire()
         return self.place.server.time_to_live(lease)
 
-    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        request = Txn(then=tuple(Delete(key) for key in keys))
+    async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
+        request = Txn(conditions, tuple(Delete(key) for key in keys))
         self._begin(request, deadline)
         result = self.place.server.txn(request)
         return sum(each.deleted for each in result.results if isinstance(each, DeleteResult))

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
+from coord import ops
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord.errors import CoordError
-from coord.ops import Delete, Txn
+from coord.ops import Compare, Delete, Txn
 
 DELETE_SECONDS = 10.0  # timeout for each deletion by the keeper
 DELETE_INTERVAL = 2.0  # seconds before another deletion is sent next to a slow one
@@ -46,13 +47,16 @@ class Ledger:
     still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
     name, at 22 ns each. Without reuse, acquiring a lock would be 2 ms slower after 100,000 acquisitions.
 
+    **Handover.** The key of a lock can be passed on, even to another ticket of the same ledger. From then on, a ticket
+    deletes the key only if it has that ticket's value, and the key is never reused.
+
     **Threads.** The backend calls the first group of methods from any thread, and the keeper calls the second. There
     is no mutex (see `KeeperContext`), so the order of statements matters. A key is reused only after its ticket was
     removed and `several_deletions` is still false. Whoever sends another deletion does the opposite: it sets
     `several_deletions`, and then checks that the ticket has not been removed. At least one of them sees the other.
 
     Attributes:
-        tickets: All tickets by key, oldest first.
+        tickets: All tickets by ID, oldest first.
     """
 
     def __init__(self, context: KeeperContext) -> None:
@@ -80,6 +84,19 @@ class Ledger:
         if holder is not None:
             self.hold(ticket, holder)
         return ticket
+
+    def adopt(self, session: LeaseSession, key: bytes, value: bytes, holder: object) -> Ticket:
+        """Create a ticket for an existing key; see `coord._core.backend.Backend.adopt`."""
+        ticket = Ticket(self, session, key, only_value=value, suffix=b"#%x" % next(self._serials))
+        self.tickets[ticket.id] = ticket
+        self.hold(ticket, holder)
+        return ticket
+
+    def hand_over(self, ticket: Ticket, value: bytes) -> bool:
+        """See `coord._core.backend.Backend.hand_over`."""
+        # This comes first, so that a deletion is either conditional or has been decided before the check below.
+        ticket.reuse_prefix, ticket.only_value = None, value
+        return ticket.owner is TicketOwner.GUARD and self._context.clock() < ticket.expires_at
 
     def begin_claim(self, ticket: Ticket, give_up: float) -> None:
         """Must be called before each claim is sent. The sender gives up at `give_up`."""
@@ -131,7 +148,7 @@ class Ledger:
             return False
         # Clear the holder last, so that garbage collection still releases the ticket after an interrupt.
         ticket.delete_at = delete_at
-        self._deleting[ticket.key] = ticket
+        self._deleting[ticket.id] = ticket
         ticket.owner = TicketOwner.KEEPER
         ticket.holder = None
         self._context.poll_by(delete_at)
@@ -158,7 +175,7 @@ class Ledger:
         delete_at = sent + ticket.confirm_pause
         ticket.delete_at = min(delete_at, late_until) if sent < late_until else delete_at
         ticket.confirm_pause *= CONFIRM_GROWTH
-        self._deleting[ticket.key] = ticket
+        self._deleting[ticket.id] = ticket
         self._context.poll_by(ticket.delete_at)
 
     def _allow_reuse(self, prefix: bytes, key: bytes) -> None:
@@ -178,8 +195,8 @@ class Ledger:
     def _remove(self, ticket: Ticket) -> None:
         ticket.owner = TicketOwner.NOBODY
         ticket.holder = None
-        self.tickets.pop(ticket.key, None)
-        self._deleting.pop(ticket.key, None)
+        self.tickets.pop(ticket.id, None)
+        self._deleting.pop(ticket.id, None)
         self._limited.pop(ticket, None)
 
     # --- for the keeper, in its thread
@@ -221,19 +238,19 @@ class Ledger:
         for ticket in due:
             ticket.delete_at = now + DELETE_INTERVAL
             ticket.several_deletions = True
-        deletions = [Delete(each.key) for each in due if self._deleting.get(each.key) is each]
-        for start in range(0, len(deletions), BATCH_LIMIT):
-            txn = Txn(then=tuple(deletions[start : start + BATCH_LIMIT]))
-            requests.append(Commit(self.done, now, now + DELETE_SECONDS, txn, slow_at=now + DELETE_INTERVAL))
+        due = [each for each in due if self._deleting.get(each.id) is each]
+        for start in range(0, len(due), BATCH_LIMIT):
+            batch = due[start : start + BATCH_LIMIT]
+            txn, done = Txn(then=tuple(each.deletion for each in batch)), partial(self.done, batch)
+            requests.append(Commit(done, now, now + DELETE_SECONDS, txn, slow_at=now + DELETE_INTERVAL))
 
-    def done(self, request: Commit, result: object, error: CoordError | None, now: float) -> None:
+    def done(self, batch: list[Ticket], request: Commit, result: object, error: CoordError | None, now: float) -> None:
         """Handle the result of a deletion."""
         pause = 0.0 if error is None else self._backoff.next()
         if error is None:
             self._backoff.reset()
-        for op in request.txn.then:
-            ticket = self._deleting.get(op.key) if isinstance(op, Delete) else None
-            if ticket is None:
+        for ticket in batch:
+            if self._deleting.get(ticket.id) is not ticket:
                 continue
             if error is None:
                 self.deleted(ticket, request.sent)
@@ -268,6 +285,8 @@ class Ticket:
         delete_at: When the keeper deletes the key next.
         expires_at: When the ticket expires.
         on_expiry: Called when the ticket expires.
+        only_value: If the key may have been handed over, the value that it must have to be deleted.
+        suffix: Distinguishes tickets for the same key.
     """
 
     ledger: Ledger
@@ -286,6 +305,23 @@ class Ticket:
     delete_at: float = math.inf
     expires_at: float = math.inf
     on_expiry: Callable[[], None] | None = None
+    only_value: bytes | None = None
+    suffix: bytes = b""
+
+    @property
+    def id(self) -> bytes:
+        """Identifies the ticket in its ledger."""
+        return self.key + self.suffix
+
+    @property
+    def conditions(self) -> tuple[Compare, ...]:
+        """The conditions for deleting the key."""
+        return () if self.only_value is None else (ops.value(self.key) == self.only_value,)
+
+    @property
+    def deletion(self) -> Delete | Txn:
+        """The operation that deletes the key."""
+        return Delete(self.key) if self.only_value is None else Txn(self.conditions, (Delete(self.key),))
 
     def __repr__(self) -> str:
         return f"<Ticket {self.key!r} {self.owner.name}>"

@@ -17,7 +17,11 @@ async def locks(page: PageRequest) -> dict[str, Any]:
     index = page.account.feed.locks
     waits = [wait for cycle in index.cycles for wait in cycle]
     stuck = {wait.name for wait in waits}
-    found = [lock for lock in index.graph.locks if page.matches(lock.name, *map(who, lock.holders))]
+    found = [
+        lock
+        for lock in index.graph.locks
+        if page.matches(lock.name, *map(who, lock.holders), *(each.owner.label for each in lock.holders))
+    ]
     found.sort(key=lambda lock: (lock.name not in stuck, lock.contenders[-1].holds))
     return {
         "locks": page.paginate(found),
@@ -74,7 +78,7 @@ async def _revoke(page: PageRequest) -> str:
     lease, key = page.number("lease", 16), page.raw("key")
     if key:
         held = await page.client.get(key)
-        if held is None or held.create_revision != page.number("fence"):
+        if held is None or (held.create_revision, held.lease) != (page.number("fence"), lease):
             raise LeaseNotFound("the holder has already released the lock; nothing was revoked")
     await page.client.lease.revoke(lease)
     return f"Revoked lease {lease:x}" + (f" to break {clip(page.text('lock'))}" if key else "")

@@ -97,6 +97,8 @@ def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts
         found = single_key(store, request)
         return iter([(2 + len(found) // UNIT_BYTES, found)])
     if not (request.count_only or (_ordered_by_key(request) and not _has_filter(request))):
+        if is_newest and not store.index.count(*bounds(request.key, request.range_end)):  # as for every free lock
+            return iter([(2, b"")])
         return _filtered_or_sorted(store, request, revision)
     if is_newest and request.count_only:
         return iter([(2, _encode_count(store.index.count(*bounds(request.key, request.range_end))))])

@@ -7,10 +7,11 @@ from collections.abc import Callable
 
 from coord._core.callables import call
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds
+from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, TxnResult
 from coord._core.waiting import Mailbox, in_thread
+from coord.recipes._base.client import call_deadline
 from coord.recipes._base.guard import BlockGuard, GuardBase, P, T
 from coord.recipes._blocking._base.fencing import FencedTxn
 
@@ -80,6 +81,35 @@ class Guard(BlockGuard):
         """
         self.check()
         return in_thread(lambda: call(function, *args, **kwargs))
+
+    def extend(self, duration: Duration | None = None, /) -> None:
+        """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.
+
+        It has no effect if the holding time is not limited.
+
+        Raises:
+            LockLost: If ownership was lost.
+            NotOwner: If the guard was released.
+        """
+        self._extend(duration, "duration")
+
+    def detach(self, *, ttl: Duration, timeout: Timeout = DEFAULT) -> str:
+        """Give up a plain lock without freeing it, and return a token with which any process can `adopt` it.
+
+        The guard ends, and leaving its block has no effect. If a request fails, the guard ends too, and the lock
+        becomes free: immediately, or after `ttl` at the latest.
+
+        Args:
+            ttl: How long the lock stays held if nobody adopts it, even if this process exits.
+            timeout: The timeout of the requests.
+
+        Raises:
+            LockLost: If ownership was lost.
+            NotOwner: If the guard was released.
+            UsageError: If this is not the guard of a plain lock, or `ttl` is invalid.
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        return run_blocking(self._detach(ttl_seconds(ttl), call_deadline(self._backend, timeout)))
 
     def release(self) -> bool:
         """Release the guard. If the server is unreachable, the client keeps trying in the background.

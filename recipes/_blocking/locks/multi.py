@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
 from coord._core.backend import Backend
@@ -11,13 +11,12 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.wait_queue import WaitQueue, lock_rules, writer_rules
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
-from coord.recipes.locks.contenders import Contender, lock_contenders
-from coord.recipes.locks.multi import MultiGuardBase, in_order, take_all
+from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders
+from coord.recipes.locks.multi import MultiGuardBase, _listed, in_order, take_all
 
 
 class MultiGuard(MultiGuardBase, Guard):
@@ -27,13 +26,17 @@ class MultiGuard(MultiGuardBase, Guard):
 class Locks(Acquirable[MultiGuard]):
     """Several locks, acquired together: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter.
 
     Args:
-        names: The names of up to 100 locks.
+        names: The names of ordinary locks; see `lock`. There may be up to 100 names in total.
+        read: The names of read/write locks to acquire for reading; see `rwlock`.
+        write: The names of read/write locks to acquire for writing, even if they are also in `read`.
         ttl: As for `lock`.
         timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
+        max_hold: As for `lock`. It applies to all locks, from when the last one was acquired.
+        label: As for `lock`.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -50,30 +53,39 @@ class Locks(Acquirable[MultiGuard]):
         self,
         client: RecipeClient,
         *names: str | bytes,
+        read: Iterable[str | bytes] = (),
+        write: Iterable[str | bytes] = (),
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        super().__init__(client, in_order(names)[0], ttl=ttl, timeout=timeout, on_lost=on_lost)
+        read, write = _listed(read, "read"), _listed(write, "write")
+        self._modes = ["lock"] * len(names) + ["read"] * len(read) + ["write"] * len(write)
+        names = (*names, *read, *write)
+        first = in_order(names, self._modes)[0].name
+        super().__init__(client, first, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self._set_name(*names)
 
     def _set_name(self, *names: str | bytes) -> None:
-        self._names = in_order(names)
-        super()._set_name(b", ".join(self._names))
+        self._members = in_order(names, self._modes)
+        super()._set_name(b", ".join(each.name for each in self._members))
         self._templates = names
 
     def _scopes(self) -> Collection[bytes]:
-        return self._names
+        return [each.scope for each in self._members]
 
     def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> MultiGuard:
         own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)
-        return run_blocking(take_all(backend, self._names, describe_caller(self._client), options, own))
+        return run_blocking(take_all(backend, self._members, self._describe(), options, own))
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         """Return the contenders of the first lock that is held."""
         backend = self._client._backend
         deadline = call_deadline(backend, timeout)
-        for name in self._names:
-            if places := run_blocking(WaitQueue(backend, lock_rules(name)).places(deadline, limit)):
-                return lock_contenders(places)
+        for name, mode in self._members:
+            everybody = WaitQueue(backend, lock_rules(name) if mode == "lock" else writer_rules(name))
+            if places := run_blocking(everybody.places(deadline, limit)):
+                return lock_contenders(places) if mode == "lock" else rwlock_contenders(name, places)
         return []

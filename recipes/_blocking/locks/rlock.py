@@ -15,7 +15,6 @@ from coord._core.waiting import acquire_lock, caller, mutex
 from coord.errors import LockTimeout
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.names import check_text
-from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
@@ -38,6 +37,8 @@ class RLock(Acquirable[ReentrantGuard]):
         ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
+        max_hold: As for `lock`. Nested acquisitions share one timer, and do not restart it.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name or the owner is empty, or a duration is invalid.
@@ -60,8 +61,10 @@ class RLock(Acquirable[ReentrantGuard]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[ReentrantGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self._owner = None if owner is None else check_text(owner, "owner")
 
     def _caller(self) -> Hashable:
@@ -76,7 +79,7 @@ class RLock(Acquirable[ReentrantGuard]):
         if not acquire_lock(gate, left if options.wait else 0.0):
             raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)
         try:
-            acquire = partial(self._queue(backend).take, describe_caller(self._client, self._owner), options)
+            acquire = partial(self._queue(backend).take, self._describe(self._owner), options)
             while True:
                 hold = run_blocking(holds.find_or_take(owner, acquire))
                 guard = ReentrantGuard(backend, self.name, hold, self._on_lost)

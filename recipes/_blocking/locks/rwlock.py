@@ -15,12 +15,14 @@ from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.keys import both_of
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes._blocking._base.guard import Guard
-from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.acquirable import Acquirable
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
 
 
-class _Side(Lock):
+class _Side(Acquirable[Guard]):
     """One side of a read/write lock. Its contenders are those of both sides."""
+
+    _guard = Guard
 
     def _scopes(self) -> Collection[bytes]:
         return (both_of(self._key),)
@@ -56,6 +58,8 @@ class RWLock(Checked):
         ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
+        max_hold: As for `lock`.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -79,9 +83,11 @@ class RWLock(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Guard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        self._read = ReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._write = WriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self._read = ReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
+        self._write = WriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self.name: Final = self._read.name
 
     def __repr__(self) -> str:

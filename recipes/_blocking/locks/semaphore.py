@@ -11,11 +11,11 @@ from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.keys import permit_count_of
-from coord.recipes._base.retry import Retrier
+from coord.recipes._base.keys import permits_of
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
+from coord.recipes.locks.permits import Demand, parse_demand
 from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue
 
 
@@ -32,13 +32,16 @@ class Semaphore(Acquirable[Permit]):
 
     Args:
         name: The name of the semaphore.
-        value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
+        value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
+        permits: How many permits each acquisition takes.
         ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
+        max_hold: As for `lock`.
+        label: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, or `value` or a duration is invalid.
+        UsageError: If the name is empty, `value` or a duration is invalid, or `permits` exceeds `value`.
 
     Example:
         >>> import coord
@@ -58,45 +61,31 @@ class Semaphore(Acquirable[Permit]):
         name: str | bytes,
         value: int = 1,
         *,
+        permits: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Permit], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> None:
-        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self.value = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
-        """The total number of permits, as configured on this object."""
+        """The limit on the permits in use, as configured on this object."""
+        self._demand = Demand(value, check_int(permits, "permits", minimum=1, maximum=value))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
 
-    def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the number of permits for all clients. Current holders keep their permits.
-
-        Objects that were created with the old number raise `UsageError` from then on.
-
-        Raises:
-            UsageError: If the number of permits is invalid.
-            CallTimeout: If the timeout expired. The change may have been applied.
-            RequestRefused, HistoryLost, ClosedError.
-        """
-        check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
-        retrier = Retrier(self._client._backend, call_deadline(self._client._backend, timeout))
-        run_blocking(retrier.overwrite(permit_count_of(self._key), b"%d" % value))
-        self.value = value
-
     def _scopes(self) -> Collection[bytes]:
-        return (permit_count_of(self._key),)
-
-    def _capacity(self) -> int:
-        return self.value
+        return (permits_of(self._key),)
 
     def _queue(self, backend: Backend) -> PermitQueue:
-        return PermitQueue(backend, self._key, self.value)
+        return PermitQueue(backend, self._key, self._demand)
 
     def _locked(self, timeout: Timeout) -> bool:
-        return len(self._contenders(timeout)) >= self.value
+        queue = [parse_demand(each.owner.raw) for each in self._contenders(timeout)]
+        return not self._queue(self._client._backend).admits(queue)
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        places, permits = run_blocking(self._queue(backend).holding(call_deadline(backend, timeout), limit))
-        return semaphore_contenders(places, permits)
+        return semaphore_contenders(run_blocking(self._queue(backend).places(call_deadline(backend, timeout), limit)))

@@ -20,6 +20,8 @@ def synchronized(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[Guard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
     guard: str | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
@@ -29,10 +31,12 @@ def synchronized(
         ttl: As for `lock`.
         timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
         on_lost: As for `lock`.
+        max_hold: As for `lock`.
+        label: As for `lock`.
         guard: The name of the keyword argument that receives the guard.
 
     Raises:
         UsageError: If an argument is invalid.
     """
-    lock = Lock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    lock = Lock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
     return lambda function: lock._decorate(function, guard)

@@ -38,4 +38,5 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
             reported = dict(line.split(" ", 1) for line in ended.stdout.splitlines())
             assert reported == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), ended.stderr
         with coord.connect(server.endpoint, timeout=20) as client:
-            assert client.lease.list() == ()
+            # The leases of a rate limit's keys outlive their client.
+            assert set(client.lease.list()) == {item.lease for item in client.scan("") if b"/rate-limits/" in item.key}

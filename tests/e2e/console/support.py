@@ -142,7 +142,6 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
             *(f"queues/{quoted}/{part}" for part in ("gate", "dead/x", "jobs/x", "ready/x", "taken/job/x")),
             *(f"every/{quoted}/{part}" for part in (f"runs/{2:016}", "schedule", f"line/{lease:x}-1")),
             f"config/{quoted}/{9:016}",
-            f"semaphores/{quoted}/permits",
         ):
             client.put("coord/" + record, value[:50_000])
         for recipe in (b"services", b"queues", b"every", b"config"):

@@ -126,6 +126,14 @@ def test_a_lock_that_has_changed_hands_is_not_broken(store):
         assert store.instances("bystander")
 
 
+def test_locks_that_were_handed_over_are_shown_with_their_labels(store):
+    store.lock("early", label="task 1").acquire().detach(ttl=60)
+    with mounted(store) as browser:
+        until(lambda: "task 1" in loaded(browser, "locks"), "the scan has found the lock")
+        with store.adopt(store.lock("late").acquire().detach(ttl=60), label="task 2"):
+            until(lambda: "task 2" in loaded(browser, "lock?name=late"), "the watch has followed the lock")
+
+
 def test_a_rollback_does_not_overwrite_a_change_that_was_not_shown(store):
     config = store.config("/app/")
     first = config.update_stored({"a": "1"}).revision

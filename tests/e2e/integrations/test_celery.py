@@ -78,6 +78,18 @@ def sync(user, seconds):
     print(f"synchronizing {{user}} in {{os.getpid()}}")
     time.sleep(seconds)
     print(f"synchronized {{user}}")
+
+
+@app.task(acks_late=True, reject_on_worker_lost=True)
+def export(token):
+    try:
+        held = coord.adopt(token, ttl=2).acquire()
+    except coord.LockLost:
+        with coord.lock("export"):
+            print("acquired the lock after LockLost")
+    else:
+        print(f"adopted the lock with fence {{held.fence}}.", flush=True)
+        os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
@@ -167,7 +179,10 @@ def state_of(pid: int) -> str:
 
 
 def test_holder_killed(shop: Shop, client: coord.Client) -> None:
-    """Another beat replaces a killed one. Another worker process reruns the task of a killed one."""
+    """Another beat replaces a killed one. Another worker process reruns the task of a killed one.
+
+    If that task had adopted a lock, it acquires the lock normally the second time.
+    """
     first, second = shop.beat(PERIOD="0.3"), shop.beat(PERIOD="0.3")
     until_compete(client, 2)
     leader = until(lambda: next((each for each in (first, second) if each.said(SENDS)), None), "one beat sends")
@@ -180,6 +195,10 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
     worker.wait_for("synchronizing bob in ")
     os.kill(int(worker.text.partition("synchronizing bob in ")[2].split()[0]), signal.SIGKILL)
     worker.wait_for("synchronized bob")
+    with client.lock("export") as held:
+        shop.send("export", held.detach(ttl="10m"))
+    worker.wait_for(f"adopted the lock with fence {held.fence}.")
+    worker.wait_for("acquired the lock after LockLost")
 
 
 def test_server_restarted(shop: Shop, server: ServerProcess) -> None:

@@ -13,7 +13,6 @@ import coord
 from coord.recipes._blocking.election import Election
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
-from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes._blocking.queue.queue import Queue
 from tests.support.direct_backend import DirectBackend, Place
 
@@ -29,7 +28,7 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
     "contenders": lambda client: Lock(client, "a").contenders,
     "try": lambda client: partial(Lock(client, "a").acquire, False),
     "readers": lambda client: RWLock(client, "a").contenders,
-    "resize": lambda client: partial(Semaphore(client, "a", 2).resize, 3),
+    "detach": lambda client: partial(Lock(client, "a").acquire().detach, ttl=5),
     "proclaim": lambda client: partial(Election(client, "a").campaign().proclaim, "x"),
     "take": lambda client: partial(worked(client).take, timeout=0),
     "ack": lambda client: worked(client).take().ack,

@@ -66,7 +66,7 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
     lock = Lock(client, "stock")
     plain = client._delete
 
-    async def delete(keys: Sequence[bytes], deadline: float) -> int:
+    async def delete(keys: Sequence[bytes], deadline: float, _conditions: object) -> int:
         if happened:
             await plain(keys, deadline)
         raise OutcomeUnknown("lost")

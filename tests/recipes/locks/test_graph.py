@@ -16,6 +16,7 @@ from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.graph import LockGraph, LockState, read_graph, who
+from coord.recipes.locks.permits import Demand
 from tests.support.direct_backend import Place
 
 
@@ -39,8 +40,10 @@ def rwlock(name: str, owners: str) -> LockState:
 
 
 def semaphore(name: str, permits: int, owners: str) -> LockState:
-    places = items(owners, permits_of(name.encode()))
-    return LockState(name, "semaphore", tuple(semaphore_contenders(places, permits)), permits)
+    places = [
+        each._replace(value=Demand(permits).add_to(each.value)) for each in items(owners, permits_of(name.encode()))
+    ]
+    return LockState(name, "semaphore", tuple(semaphore_contenders(places)), permits)
 
 
 def letter(contender: Contender) -> str:
@@ -122,7 +125,7 @@ def test_it_is_read_at_one_revision() -> None:
         ]
         assert all(len(each.holders) == 1 for each in graph.locks)
         assert graph.revision == place.server.machine.revision
-        assert len(client.requests) == 5  # three ranges, their queue entries, and the permit count
+        assert len(client.requests) == 4  # three ranges, and their queue entries
         assert {each.name for each in Reader(client).lock_graph("").locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 
@@ -178,13 +181,13 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
     assert graph.revision == place.server.machine.revision
 
 
-@pytest.mark.parametrize("stored", [b"0", b"many"])
+@pytest.mark.parametrize("stored", [b"many", b'{"limit":1,"permits":7}'])
 def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None:
     place = Place()
     client = place.client()
     pool = Semaphore(client, "pool", 2)
-    with pool:
-        place.server.put(b"coord/semaphores/pool/permits", stored)
+    with pool as held:
+        place.server.txn(Txn(then=(Put(held.key, stored, held.lease),)))
         graph = run_blocking(read_graph(client, "pool", None))
         assert graph.waits() == []
         assert [each.holds for each in pool.contenders()] == [True]

@@ -70,6 +70,16 @@ def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(mon
     assert guard.state is LeaseState.HELD
 
 
+def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
+    place = Place()
+    held, waiter = Lock(place.client(), "stock").acquire(), place.client()
+    Lock(waiter, "other").acquire().release()
+    waiter.requests.clear()
+    waiter.while_waiting.append(held.release)
+    Lock(waiter, "stock").acquire().release()
+    assert len(waiter.requests) == 3  # the join, a read after the wait, and the release
+
+
 def test_it_is_not_reentrant() -> None:
     lock = Lock(Place().client(), "stock")
     with lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,7 @@ from coord.errors import LockLost, LockTimeout, NotOwner, UsageError
 from coord.ops import Delete, Get, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.multi import AsyncLocks
 from tests.support.direct_backend import DirectBackend, Place
 
@@ -114,3 +116,22 @@ def test_names_that_are_invalid(names: tuple[str, ...]) -> None:
         Locks(client, *names)
     with pytest.raises(UsageError):
         AsyncLocks(client, *names)
+
+
+def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
+    client = Place().client()
+
+    def is_free(lock: Any) -> bool:
+        return bool((held := lock.acquire(blocking=False)) and held.release())
+
+    with Locks(client, "c", read=["b", "a"], write=["b"]) as held:
+        assert list(held.fences) == ["a", "b", "c"]
+        assert [
+            is_free(side) for name in "ab" for side in (RWLock(client, name).read(), RWLock(client, name).write())
+        ] == [True, False, False, False]
+        assert (is_free(Lock(client, "a")), is_free(Lock(client, "c"))) == (True, False)
+        assert not is_free(Locks(client, "0", read=["b"]))
+        assert is_free(Lock(client, "0"))
+    assert client.place.server.keys(b"") == []
+    with pytest.raises(UsageError, match="list of names"):
+        Locks(client, read="ab")

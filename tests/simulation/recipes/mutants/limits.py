@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from typing import Any
 
+from coord._client.leases.ledger import Ticket
 from coord.ops import Txn, exists
 from coord.recipes import rate_limit as buckets
-from coord.recipes._base import change_log
+from coord.recipes._base import change_log, keys
+from coord.recipes._base import handover as moves
 from coord.recipes._base.change_log import ChangeLog
+from coord.recipes._base.fencing import owns
+from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.receipts import Receipt
+from coord.recipes.locks import semaphore as semaphores
+from coord.recipes.locks.multi import MultiGuardBase, in_order
 from tests.simulation.recipes.proof import Mutants, swap
-from tests.simulation.recipes.scenarios import counter, rate_limit
+from tests.simulation.recipes.scenarios import counter, handover, locks, rate_limit, semaphore
 
 MUTANTS = Mutants()
 
@@ -47,3 +54,54 @@ def clock_runs_back(stack: contextlib.ExitStack) -> None:
         return refilled(state, rate, now)._replace(clock=now)
 
     swap(stack, buckets, "refilled", backwards)
+
+
+@MUTANTS.enter("unweighted", "every key counts as one permit", "entered before|owners", semaphore.build)
+def unweighted(stack: contextlib.ExitStack) -> None:
+    parse = vars(semaphores)["parse_demand"]
+    swap(stack, semaphores, "parse_demand", lambda value: parse(value)._replace(permits=1))
+
+
+@MUTANTS.enter("overtaking", "the limits of earlier waiters are ignored", "entered before", semaphore.build)
+def overtaking(stack: contextlib.ExitStack) -> None:
+    parse = vars(semaphores)["parse_demand"]
+    swap(stack, semaphores, "parse_demand", lambda value: parse(value)._replace(limit=0))
+
+
+@MUTANTS.enter("readers_first", "read locks are acquired before write locks", "do not end|at rest", locks.build)
+def readers_first(stack: contextlib.ExitStack) -> None:
+    swap(stack, locks, "in_order", lambda *args: sorted(in_order(*args), key=lambda member: member.mode))
+
+
+@MUTANTS.enter("limit_on_one_key", "max_hold releases only the last key of a set", "keeps a key", locks.build)
+def limit_on_one_key(stack: contextlib.ExitStack) -> None:
+    def expire_at(self: GuardBase, until: float) -> bool:
+        self._expires_at = until
+        return self._backend.limit(self._ownership.ticket, until, lambda: None)
+
+    swap(stack, MultiGuardBase, "_expire_at", expire_at)
+
+
+@MUTANTS.enter("unnoticed_limit", "max_hold deletes the keys of a valid guard", "two owners", locks.build)
+def unnoticed_limit(stack: contextlib.ExitStack) -> None:
+    swap(stack, MultiGuardBase, "_expires_at", property(lambda self: math.inf, lambda self, value: None))
+
+
+@MUTANTS.enter("moved_key_ignored", "a moved key is no contender", "two owners|while the lock was", handover.build)
+def moved_key_ignored(stack: contextlib.ExitStack) -> None:
+    swap(stack, keys, "HANDED_OVER", b"never")
+
+
+@MUTANTS.enter("adopted_twice", "an adoption does not compare the value", "adopted twice|without its", handover.build)
+def adopted_twice(stack: contextlib.ExitStack) -> None:
+    swap(stack, moves, "has_value", lambda key, _value: exists(key))
+
+
+@MUTANTS.enter("unconditional_deletion", "an earlier holder deletes the key", "without its key", handover.build)
+def unconditional_deletion(stack: contextlib.ExitStack) -> None:
+    swap(stack, Ticket, "conditions", property(lambda self: ()))
+
+
+@MUTANTS.enter("fence_only", "a fenced write compares only the fencing token", "wrote after", handover.build)
+def fence_only(stack: contextlib.ExitStack) -> None:
+    swap(stack, GuardBase, "proof", property(lambda self: (owns(self.key, self.fence),)))

@@ -13,11 +13,11 @@ from coord._client.backend import BackendBase
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
-from coord.ops import Get, Order, Target, Txn
+from coord.ops import Get, Order, Txn
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership as Owned
-from coord.recipes._base.wait_queue import PlaceLost, WaitQueue
+from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, deletions_of
 from coord.recipes._base.waiting import AcquireOptions
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
@@ -45,11 +45,6 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
 def strike(backend: Any, ticket: Ticket) -> None:
     """Forget a ticket as if there were no ledger."""
     backend.keeper.ledger._remove(ticket)
-
-
-def oldest(line: WaitQueue) -> Get:
-    """Return the head of a queue."""
-    return Get(line._rules.start, line._rules.end, limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
 
 
 def go_keys(stack: contextlib.ExitStack) -> None:
@@ -88,10 +83,8 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1), hold=40.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = WaitQueue._wait_gone
-
-    async def wait(self: WaitQueue, keys: Any, *rest: Any) -> None:
-        await plain(self, keys[:1], *rest)
+    async def wait(self: WaitQueue, blockers: Any, own: bytes, from_revision: int, retrier: Retrier) -> None:
+        await retrier.watch(deletions_of(blockers[0].key), from_revision, lambda _: True)
 
     swap(stack, WaitQueue, "_wait_gone", wait)
 
@@ -128,7 +121,7 @@ def _(stack: contextlib.ExitStack) -> None:
         retrier = Retrier(backend, options.deadline, session)
         ticket = backend.ticket(session, self._rules.name)
         try:
-            fence, first = await self._join(ticket, value, retrier)
+            fence, first, _ = await self._join(ticket, value, retrier)
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
@@ -211,8 +204,8 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     plain = WaitQueue._wait_gone
 
-    async def wait(self: WaitQueue, keys: Any, from_revision: int, *rest: Any) -> None:
-        await plain(self, keys, 0, *rest)
+    async def wait(self: WaitQueue, blockers: Any, own: bytes, from_revision: int, *rest: Any) -> None:
+        await plain(self, blockers, own, 0, *rest)
 
     swap(stack, WaitQueue, "_wait_gone", wait)
 
@@ -285,11 +278,15 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1, 1, 1), hold=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    async def predecessor(self: WaitQueue, seen: Any, fence: int, retrier: Retrier) -> bytes | None:
-        found = (await retrier.txn(Txn(then=(oldest(self),)))).range(0).first
-        return None if found is None or found.create_revision >= fence else found.key
+    def oldest(self: WaitQueue, fence: int, limit: int) -> Get:
+        return plain(self, fence, limit)._replace(order=Order.ASCEND)
 
-    swap(stack, WaitQueue, "_predecessor", predecessor)
+    async def join(self: WaitQueue, *args: Any) -> Any:
+        return (await plain_join(self, *args))._replace(blockers=())
+
+    plain, plain_join = WaitQueue._ahead, WaitQueue._join
+    swap(stack, WaitQueue, "_ahead", oldest)
+    swap(stack, WaitQueue, "_join", join)
 
 
 @mutant(

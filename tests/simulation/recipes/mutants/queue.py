@@ -344,8 +344,8 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     def extend(self: JobBase, hold: Any = None) -> None:
-        if self._visibility_timeout is not None:
-            self._backend.limit(self._ownership.ticket, self._backend.now() + self._visibility_timeout, lambda: None)
+        if self._max_hold is not None:
+            self._backend.limit(self._ownership.ticket, self._backend.now() + self._max_hold, lambda: None)
 
     swap(stack, JobBase, "extend", extend)
 

@@ -4,7 +4,8 @@
 2. A waiter is woken only by the key that it waits for, and one key wakes at most one of a set of conflicting waiters.
 3. A fenced write is rejected once a later owner has written.
 4. Once the lock is idle and the ledgers are empty, no key is left.
-5. Every coroutine finishes, and none waits for something that has already happened.
+5. The keys of a guard that has exceeded its holding time are released.
+6. Every coroutine finishes, and none waits for something that has already happened.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient, Violatio
 
 NAME = b"L"
 DATA = b"data"
+OWNER = b'{"pid":1}'
 
 Take = Callable[[bytes, AcquireOptions, Callable[[Any], Any]], Coroutine[Any, Any, Any]]
 
@@ -40,6 +42,8 @@ class SimGuard(GuardBase):
 class Contention(Scenario):
     """One run of coroutines that acquire and release one name. `entered` holds the fences."""
 
+    max_hold: float | None = None
+
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self._rules = election_rules(NAME)
@@ -48,6 +52,7 @@ class Contention(Scenario):
         self._woken: tuple[int, bytes] = (0, b"")
         self._woken_bodies: list[bytes] = []  # the waiters that it woke
         self.world.idle_checks.append(self._check_no_needless_wait)
+        self.world.idle_checks.append(self._overdue_keys_are_released)
         self.world.woken_checks.append(self._the_right_ones_are_woken)
         self.world.server.listeners.append(self._writes_grow)
 
@@ -98,11 +103,13 @@ class Contention(Scenario):
             deadline = None if limit is None else backend.now() + (limit or 5.0)
             options = AcquireOptions(self.world.ttl, deadline, wait=limit != 0)
             try:
-                guard = await take(b"", options, lambda place: self.make_guard(backend, place))
+                guard = await take(OWNER, options, lambda place: self.make_guard(backend, place))
             except (LockTimeout, CallTimeout):
                 self.timeouts += 1
                 continue
             self.enter(guard)
+            if self.max_hold is not None:
+                guard._limit_hold(self.max_hold)
             try:
                 await self.body(client, guard, hold)
                 taken += 1
@@ -167,7 +174,7 @@ class Contention(Scenario):
 
     def proves(self, guard: GuardBase) -> bool:
         """Return whether the holder is justified in believing that it owns the lock."""
-        given_up = guard._released or guard._loss_cause
+        given_up = guard._released or guard._loss_cause or guard._expires_at <= self.world.clock.now()
         return not given_up and proven_until(guard) > self.world.clock.now() and guard.lease not in self.world.revoked
 
     def _is_its_turn(self, guard: GuardBase) -> None:
@@ -210,6 +217,14 @@ class Contention(Scenario):
         self._woken_bodies.append(handle[-1].spec.key)
         if not self.may_wake_together(self._woken_bodies):
             raise Violation(f"two waiters were woken by {watcher.spec.key!r}: {self._woken_bodies}")
+
+    def _overdue_keys_are_released(self) -> None:
+        for guard in self.guards.values():
+            client = self.world.clients[(guard.lease >> 32) - 1]
+            if guard._expires_at < self.world.clock.now() and not (client.stopped or client.closing or client.crashed):
+                tickets: list[Any] = [each.ticket for each in guard._places()]
+                if any(ticket.owner is TicketOwner.GUARD for ticket in tickets):
+                    raise Violation(f"{guard!r} is overdue and keeps a key")
 
     def _check_no_needless_wait(self) -> None:
         server = self.world.server

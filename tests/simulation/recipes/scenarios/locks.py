@@ -1,7 +1,7 @@
 """Simulates multi-name locks: overlapping sets of names, requested in any order, alongside plain locks.
 
 The invariants of `tests.simulation.recipes.scenarios.contention` apply to each name. In addition, no two owners share a
-name, all names are owned on entry, and there is no deadlock.
+name unless both read, all names are owned on entry, and there is no deadlock.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 from coord.ops import Delete, Txn
 from coord.recipes._base.guard import GuardBase
-from coord.recipes._base.wait_queue import QueueRules, election_rules
-from coord.recipes.locks.multi import MultiGuardBase, in_order, take_all
+from coord.recipes._base.wait_queue import QueueRules
+from coord.recipes.locks.multi import MultiGuardBase, Won, in_order, take_all
 from tests.simulation.recipes.scenarios.contention import DATA, NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient
@@ -26,11 +26,13 @@ class Shape:
     """The parameters of a scenario.
 
     Attributes:
-        programs: Each client's coroutines, given as the names that they lock, such as "ab".
+        programs: Each client's coroutines, given as the names that they lock, such as "ab". The names x, y
+            and z are read/write locks, which an uppercase letter takes for writing.
         cycles: Acquisitions per coroutine.
         hold: Seconds for which the lock is held.
         limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
         meddled: Whether another client deletes a key between acquisition and entry.
+        max_hold: The limit on the holding time.
     """
 
     programs: tuple[tuple[str, ...], ...] = (("ab",), ("ba",))
@@ -38,6 +40,7 @@ class Shape:
     hold: float = 1.0
     limit: float | None = None
     meddled: bool = False
+    max_hold: float | None = None
 
 
 class LocksScenario(Contention):
@@ -46,7 +49,8 @@ class LocksScenario(Contention):
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._last: dict[str, int] = {}  # highest fence entered with, by name
+        self.max_hold = shape.max_hold
+        self._last: dict[bytes, int] = {}  # highest fence entered with exclusively, by name
         for programs in shape.programs:
             client = self.world.add_client()
             for names in programs:
@@ -57,7 +61,9 @@ class LocksScenario(Contention):
 
     async def _program(self, client: SimClient, names: str) -> int:
         shape = self.shape
-        take = partial(take_all, client.backend, in_order([b"%s/%s" % (NAME, name.encode()) for name in names]))
+        modes = ["write" if name in "XYZ" else "read" if name in "xyz" else "lock" for name in names]
+        members = in_order([b"%s/%s" % (NAME, name.lower().encode()) for name in names], modes)
+        take = partial(take_all, client.backend, members)
         return await self.take_turns(client, take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     async def _meddle(self, client: SimClient) -> None:
@@ -81,28 +87,46 @@ class LocksScenario(Contention):
 
     def lane_of(self, key: bytes) -> QueueRules:
         """Return the queue for the entry's name."""
-        return election_rules(key.rpartition(b"/")[0])
+        members = [
+            member for guard in self.guards.values() for member, each in won(guard).items() if each.ticket.key == key
+        ]
+        return members[0].rules
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """Return whether two guards share a name."""
-        names = [name for guard in owners for name in fences_of(guard)]
-        return len(set(names)) < len(names)
+        """Return whether two guards share a name that one of them holds exclusively."""
+        members = [member for guard in owners for member in won(guard)]
+        names = [each.name for each in members]
+        return any(each.mode != "read" and names.count(each.name) > 1 for each in members)
 
     def overtook(self, guard: GuardBase) -> bool:
         """Each name is handed over in its own order."""
-        late = any(fence <= self._last.get(name, 0) for name, fence in fences_of(guard).items())
-        self._last.update(fences_of(guard))
+        late = any(each.fence <= self._last.get(member.name, 0) for member, each in won(guard).items())
+        self._last.update(exclusive_fences(guard))
         return late
 
+    def may_wake_together(self, places: Sequence[bytes]) -> bool:
+        """A departing writer wakes all readers behind it."""
+        return len(places) < 2 or all(b"/r/" in key for key in places)
+
     def marks(self, guard: GuardBase) -> dict[bytes, int]:
-        """Return one entry for each name."""
-        return {DATA + name.encode(): fence for name, fence in fences_of(guard).items()}
+        """Return one entry for each name that may be written."""
+        return {DATA + name: fence for name, fence in exclusive_fences(guard).items()}
+
+    @property
+    def left_behind(self) -> list[bytes]:
+        """Return the keys of all locks."""
+        return [key for key in self.world.server.keys(b"") if not key.startswith(DATA)]
 
 
-def fences_of(guard: GuardBase) -> dict[str, int]:
-    """The fence of each name."""
+def won(guard: GuardBase) -> Won:
+    """Return the locks of a guard."""
     assert isinstance(guard, MultiGuardBase)
-    return dict(guard.fences)
+    return guard._won
+
+
+def exclusive_fences(guard: GuardBase) -> dict[bytes, int]:
+    """Return the fence of each name that is not shared with readers."""
+    return {member.name: each.fence for member, each in won(guard).items() if member.mode != "read"}
 
 
 def build(seed: int) -> LocksScenario:
@@ -117,12 +141,16 @@ def build(seed: int) -> LocksScenario:
                 (("ab",), ("a",), ("b",)),
                 (("abc",), ("b",)),
                 (("ab", "c"), ("cb",)),
+                (("xY",), ("yX",)),
+                (("xya",), ("Xa",), ("yx",)),
+                (("xYy", "Zx"), ("zX",)),
             )
         ),
         cycles=chance.choice((1, 1, 2)),
         hold=chance.choice((0.0, 0.0, 1.0, 12.0)),
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
         meddled=chance.choice((False, False, True)),
+        max_hold=chance.choice((None, None, 3.0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
     return LocksScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

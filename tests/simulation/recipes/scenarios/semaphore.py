@@ -1,21 +1,22 @@
-"""Simulates a semaphore: a limited number of holders, in request order, while the limit changes.
+"""Simulates a semaphore whose callers have different limits and ask for different numbers of permits.
 
-In addition to the invariants of `tests.simulation.recipes.scenarios.contention`, no client waits while a permit is
-free, and a release wakes at most one waiter that needs to check, unless the limit was lowered.
+In addition to the invariants of `tests.simulation.recipes.scenarios.contention`, no client waits while its permits are
+free and nobody ahead of it is waiting.
 """
 
 from __future__ import annotations
 
+import itertools
+import json
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coord.errors import CallTimeout, UsageError
-from coord.ops import Get
+from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.guard import GuardBase
-from coord.recipes._base.keys import permit_count_of, permits_of
-from coord.recipes._base.retry import Retrier
+from coord.recipes._base.keys import permits_of
 from coord.recipes._base.wait_queue import QueueRules, permit_rules
+from coord.recipes.locks.permits import Demand
 from coord.recipes.locks.semaphore import PermitQueue
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, stands_in_line
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
@@ -23,7 +24,6 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient, Violatio
 
 LANE = permit_rules(NAME)
 PLACES = permits_of(NAME) + b"/"
-COUNT = permit_count_of(NAME)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,71 +32,64 @@ class Shape:
 
     Attributes:
         programs: Number of coroutines per client.
-        permits: Initial number of permits.
-        resized: Number of permits after resizing, or 0 for no resize.
+        demands: The limit and the number of permits of each coroutine, used in rotation.
         cycles: Acquisitions per coroutine.
         hold: Seconds for which the lock is held.
         limit: Acquire timeout in seconds; None waits forever and 0 does not wait.
     """
 
     programs: tuple[int, ...] = (1, 1, 1)
-    permits: int = 2
-    resized: int = 0
+    demands: tuple[tuple[int, int], ...] = ((2, 1),)
     cycles: int = 1
     hold: float = 1.0
     limit: float | None = None
 
 
 class SemaphoreScenario(Contention):
-    """One run of coroutines that acquire and release permits, and optionally one that resizes the semaphore."""
+    """One run of coroutines that acquire and release permits."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
+        self._demands: dict[bytes, dict[str, int]] = {}  # of every key that has existed
+        self.world.server.listeners.append(self._hear)
         self.world.idle_checks.append(self._no_permit_is_free)
+        demands = itertools.cycle(shape.demands)
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._program(client))
-        if shape.resized:
-            client = self.world.add_client()
-            client.start(self._resize(client))
+                client.start(self._program(client, Demand(*next(demands))))
 
-    async def _program(self, client: SimClient) -> int:
-        shape, line = self.shape, PermitQueue(client.backend, NAME, self.shape.permits)
-        try:
-            return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
-        except UsageError:
-            if not shape.resized:
-                raise
-            return 0  # The request, or its retry, used the old permit count.
+    async def _program(self, client: SimClient, demand: Demand) -> int:
+        shape, line = self.shape, PermitQueue(client.backend, NAME, demand)
+        return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
-    async def _resize(self, client: SimClient) -> None:
-        backend = client.backend
-        await backend.sleep(until=backend.now() + 0.5)
-        try:
-            await Retrier(backend, backend.now() + 30.0).overwrite(permit_count_of(NAME), b"%d" % self.shape.resized)
-        except CallTimeout:
-            return
+    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
+        for event in events:
+            if event.kind is EventKind.PUT:
+                if event.item.version > 1:
+                    raise Violation(f"{event.item.key!r} was written again")
+                self._demands[event.item.key] = json.loads(event.item.value)
 
     # --- what must be true
 
-    @property
-    def _stored(self) -> int:
-        found = self.world.server.range(Get(COUNT)).first
-        return self.shape.permits if found is None else int(found.value)
+    def _all_fit(self, keys: Sequence[bytes]) -> bool:
+        """Return whether, for each of these keys, the permits up to it fit into its limit."""
+        demands = [self._demands[key] for key in keys]
+        totals = itertools.accumulate(each["permits"] for each in demands)
+        return all(total <= each["limit"] for total, each in zip(totals, demands, strict=True))
 
     def lane_of(self, key: bytes) -> QueueRules:
         """Return the semaphore's queue."""
         return LANE
 
     def too_many(self, owners: Sequence[GuardBase]) -> bool:
-        """Holders must not exceed the permit count, either now or when they entered."""
-        return len(owners) > max(self.shape.permits, self.shape.resized)
+        """Each holder is within its own limit."""
+        return not self._all_fit([guard.key for guard in sorted(owners, key=lambda guard: guard.fence)])
 
     def goes_first(self, guard: GuardBase, earlier: Sequence[bytes]) -> bool:
-        """A waiter is blocked by as many earlier keys as there are permits."""
-        return len(earlier) >= max(self.shape.permits, self.shape.resized)
+        """A waiter is blocked by the permits of earlier keys, and by earlier waiters."""
+        return not self._all_fit([*sorted(earlier, key=self.world.server.create_revision), guard.key])
 
     def overtook(self, guard: GuardBase) -> bool:
         """Concurrent holders may enter in any order."""
@@ -107,42 +100,29 @@ class SemaphoreScenario(Contention):
         return {}
 
     def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """At most one of the waiters that are still blocked may be woken."""
-        return bool(self.shape.resized) or sum(self._ahead(key) >= self._stored - 1 for key in places) < 2
+        """One release may admit several waiters."""
+        return True
 
-    def _ahead(self, key: bytes) -> int:
-        server = self.world.server
-        created = server.create_revision(key)
-        return sum(server.create_revision(other) < created for other in server.keys(PLACES))
-
-    def _behind_the_mute(self, key: bytes) -> bool:
-        """The waiter directly ahead is unreachable, so it blocks this one until its lease expires, but no longer."""
-        server, created = self.world.server, self.world.server.create_revision(key)
-        ahead = [other for other in server.keys(PLACES) if server.create_revision(other) < created]
-        if not ahead:
-            return False
-        before = max(ahead, key=server.create_revision)
-        lease = int(before.removeprefix(PLACES).partition(b"-")[0], 16)
-        client = self.world.clients[(lease >> 32) - 1]
-        return client.crashed or client.stopped or client.closing or self.world.clock.now() < client.cut_until
+    def _check_no_needless_wait(self) -> None:
+        """A waiter keeps watching keys that have gone while others still block it. See `_no_permit_is_free`."""
 
     def _no_permit_is_free(self) -> None:
         server, now = self.world.server, self.world.clock.now()
+        queue = sorted(server.keys(PLACES), key=server.create_revision)
         for client in self.world.clients:
-            if client.stopped or now < client.cut_until:
+            # An idle coroutine that is not watching is pausing before a retry.
+            waiting = [ticket.key for ticket in client.keeper.tickets if stands_in_line(ticket)]
+            watches = {id(watcher.inbox) for watcher in client.backend.hub.watchers.values()}
+            if client.stopped or now < client.cut_until or len(watches) < len(waiting):
                 continue
-            watched = {watcher.spec.key for watcher in client.backend.hub.watchers.values()}
-            for ticket in client.keeper.tickets:
-                waits = stands_in_line(ticket) and ticket.key in watched
-                if not waits or not server.create_revision(ticket.key) or self._behind_the_mute(ticket.key):
-                    continue
-                if self._ahead(ticket.key) < self._stored:
-                    raise Violation(f"{ticket.key!r} waits although a permit is free")
+            for key in waiting:
+                if key not in queue or self._all_fit(queue[: queue.index(key) + 1]):
+                    raise Violation(f"{key!r} waits although its permits are free or its key is gone")
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Return the queue entries. The permit count remains stored."""
-        return self.world.server.keys(PLACES)
+        """Return all keys, because an idle semaphore stores nothing."""
+        return self.world.server.keys(b"")
 
 
 def build(seed: int) -> SemaphoreScenario:
@@ -150,8 +130,9 @@ def build(seed: int) -> SemaphoreScenario:
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1, 1), (2, 1), (1, 1, 1, 1), (3,), (2, 2), (1, 1, 1, 1, 1))),
-        permits=chance.choice((1, 2, 2, 3)),
-        resized=chance.choice((0, 0, 1, 2, 4)),
+        demands=chance.choice(
+            (((1, 1),), ((2, 1),), ((3, 1), (3, 2), (3, 3)), ((2, 1), (4, 2), (1, 1)), ((20, 9), (20, 12), (5, 1)))
+        ),
         cycles=chance.choice((1, 1, 2)),
         hold=chance.choice((0.0, 1.0, 1.0, 12.0)),
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),

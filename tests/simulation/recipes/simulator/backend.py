@@ -17,7 +17,7 @@ from coord._core.backend import Session
 from coord._core.model import DeleteResult, LeaseGrant, LeaseInfo, RangeResult, TxnResult
 from coord._core.waiting import Listen, OneShotEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, Unavailable
-from coord.ops import Delete, Get, Txn
+from coord.ops import Compare, Delete, Get, Txn
 from tests.simulation.recipes.simulator.watch import SimHub
 
 if TYPE_CHECKING:
@@ -137,8 +137,8 @@ class SimBackend(BackendBase):
         info: LeaseInfo = await self._ask(partial(self._world.server.time_to_live, lease), deadline, write=False)
         return info
 
-    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        request = Txn(then=tuple(Delete(key) for key in keys))
+    async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
+        request = Txn(conditions, tuple(Delete(key) for key in keys))
         result: TxnResult = await self._ask(partial(self._world.server.txn, request), deadline, write=True)
         return sum(each.deleted for each in result.results if isinstance(each, DeleteResult))
 

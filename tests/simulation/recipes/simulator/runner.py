@@ -83,6 +83,7 @@ SCENARIOS: Final = (
     "counter",
     "sequence",
     "rate_limit",
+    "handover",
 )
 """Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
 

@@ -1,0 +1,140 @@
+"""Passes a lock to another process.
+
+The holder *detaches* its key by moving it to a lease that nobody renews, and the next holder *adopts* it by moving it
+to its own lease. The key keeps its name and its create revision, so waiters notice nothing.
+
+Each step compares the key's value and writes one with a new random ID. Since no value ever returns, only one adoption
+succeeds, and a delayed request has no effect. Fenced writes and deletions compare the value too.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeVar
+from urllib.parse import quote, unquote_to_bytes
+
+from coord._core.backend import Backend, Session
+from coord._core.keys import as_text
+from coord._core.model import TxnResult
+from coord.errors import LockLost, UsageError
+from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
+from coord.recipes._base.fencing import owns
+from coord.recipes._base.keys import HANDED_OVER
+from coord.recipes._base.owner import parse_owner, with_fields
+from coord.recipes._base.records import encode_json
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import Ownership, Waiter, with_session
+from coord.recipes._base.waiting import AcquireOptions
+
+G = TypeVar("G")
+
+_TOKEN: Final = re.compile(r"([0-9a-f]{16}):([!-~]+/-?[0-9a-f]+-[0-9a-f]+)")
+
+
+class Token(NamedTuple):
+    """A detached key, and the ID in its value."""
+
+    id: str
+    key: bytes
+
+    def __str__(self) -> str:
+        return f"{self.id}:{quote(self.key)}"
+
+    @property
+    def name(self) -> bytes:
+        """The name of the lock."""
+        return self.key.rpartition(b"/")[0]
+
+
+def parse_token(token: object) -> Token:
+    """Parse the result of `detach`, or raise `UsageError`."""
+    found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+    if found is None:
+        raise UsageError(f"token must be a str that detach() has returned, got {token!r}")
+    return Token(found[1], unquote_to_bytes(found[2]))
+
+
+def new_id() -> str:
+    """Return the ID for a step."""
+    return secrets.token_hex(8)
+
+
+def has_value(key: bytes, value: bytes) -> Compare:
+    """Return the condition that a key has not changed hands."""
+    return Compare(key, Attribute.VALUE, Relation.EQUAL, value)
+
+
+async def detach(retrier: Retrier, place: Ownership, value: bytes, ttl: float) -> Token | None:
+    """Move a key that has `value` to a new lease. Return None if it is no longer owned.
+
+    Raises:
+        OutcomeUnknown: If the key may have been moved.
+    """
+    token = Token(new_id(), place.ticket.key)
+    # The thread or task no longer holds the lock, so it is no deadlock if it waits for it.
+    fields = {"handover": "", **json.loads(value)} | {"handover": token.id, "task": "detached"}  # the ID comes first
+    lease = await retrier.repeat(lambda deadline: retrier.backend.grant(ttl, deadline=deadline))
+    move = Put(token.key, encode_json(fields), lease)
+    response, _ = await retrier.resolve(_move(move, value, place.fence))
+    return token if _moved(response, move) else None
+
+
+async def adopt(
+    backend: Backend, token: Token, description: bytes, options: AcquireOptions, own: Callable[[Ownership, bytes], G]
+) -> G:
+    """Move a detached key to the client's lease, and return ``own(ownership, value)``.
+
+    Raises:
+        LockLost: If the key has expired or has already been adopted.
+        CallTimeout: If the server was unreachable. The token is still valid.
+        OutcomeUnknown: If the key may have been moved. In that case it is deleted.
+    """
+
+    async def attempt(session: Session) -> G | LockLost:  # `with_session` would take a raised loss for its own
+        retrier = options.retrier(backend, session)
+        found = (await retrier.read(Get(token.key))).first
+        if found is None or not found.value.startswith(HANDED_OVER + token.id.encode()):
+            return _too_late(token, expired=found is None)
+        move, waiter = Put(token.key, _adopted(description, found.value), session.lease), Waiter()
+        ticket = backend.adopt(session, token.key, move.value, holder=waiter)
+        try:
+            response, _ = await retrier.resolve(_move(move, found.value, found.create_revision), ticket)
+            if not _moved(response, move):
+                await backend.withdraw(ticket)
+                return _too_late(token, expired=not response.range(0).items)
+            owner = own(Ownership(ticket, found.create_revision), move.value)
+            backend.hold(ticket, owner)
+            return owner
+        except BaseException:
+            await backend.withdraw(ticket)
+            raise
+
+    result = await with_session(backend, options, attempt)
+    if isinstance(result, LockLost):
+        raise result
+    return result
+
+
+def _adopted(description: bytes, detached: bytes) -> bytes:
+    """Return the adopter's value, which keeps the label unless it has its own."""
+    value = b'%s%s",%s' % (HANDED_OVER, new_id().encode(), description[1:])
+    label = parse_owner(detached).label
+    return with_fields(value, label=label) if label and not parse_owner(value).label else value
+
+
+def _move(move: Put, previous: bytes, fence: int) -> Txn:
+    return Txn((owns(move.key, fence), has_value(move.key, previous)), (move,), (Get(move.key),))
+
+
+def _moved(response: TxnResult, move: Put) -> bool:
+    """Return whether the request, or an earlier copy whose response was lost, has moved the key."""
+    return response.succeeded or any(item.value == move.value for item in response.range(0).items)
+
+
+def _too_late(token: Token, *, expired: bool) -> LockLost:
+    name = as_text(token.name)
+    reason = "it has expired or was released" if expired else "it has already been adopted"
+    return LockLost(f"lock {name!r} cannot be adopted: {reason}", cause="expired" if expired else "adopted", name=name)

@@ -1,0 +1,72 @@
+"""The receiving side of a lock that was handed over. The algorithm is in `coord.recipes._base.handover`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.handover import adopt, parse_token
+from coord.recipes._base.wait_queue import Ownership
+from coord.recipes._base.waiting import AcquireOptions
+from coord.recipes.locks.acquirable import AsyncAcquirable
+
+
+class AsyncAdoption(AsyncAcquirable[AsyncGuard]):
+    """Takes over a lock that its holder has detached: ``async with client.adopt(token) as held: ...``.
+
+    Exactly one adoption of a token succeeds. It does not wait for other clients. Entering the block raises `LockLost`
+    if the token has expired or has already been used. If the server is unreachable, it raises `CallTimeout` and the
+    token stays valid, or `OutcomeUnknown`, after which the lock ends by itself.
+
+    Args:
+        token: The result of ``held.detach()``. The client must have the same namespace as the one that detached it.
+        ttl: As for `lock`.
+        timeout: The timeout of the requests. The default is the client's timeout.
+        on_lost: As for `lock`.
+        max_hold: As for `lock`. The limit of the previous holder does not carry over.
+        label: As for `lock`. The default is the label of the previous holder.
+
+    Raises:
+        UsageError: If an argument is invalid.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client:
+        ...     async with client.lock("stock") as first:
+        ...         token = await first.detach(ttl="10m")
+        ...     async with client.adopt(token) as second:
+        ...         second.fence == first.fence
+        True
+    """
+
+    def __init__(
+        self,
+        client: RecipeClient,
+        token: str,
+        *,
+        ttl: Duration = 10,
+        timeout: Timeout = DEFAULT,
+        on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
+    ) -> None:
+        self._token = parse_token(token)
+        super().__init__(
+            client, self._token.name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+        )
+        self._has_default_timeout = timeout is DEFAULT
+
+    async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncGuard:
+        def own(place: Ownership, value: bytes) -> AsyncGuard:
+            guard = AsyncGuard(backend, self.name, place, self._on_lost)
+            guard._value = value
+            return guard
+
+        if options.deadline is None and self._has_default_timeout:
+            options = options._replace(deadline=client_deadline(self._client, DEFAULT))
+        return await run_async(adopt(backend, self._token, self._describe(), options, own))

@@ -1,0 +1,76 @@
+"""The limit on the holding time, and labels, for every kind of lock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coord
+from coord._core.coroutines import run_blocking
+from coord.errors import LockLost, UsageError
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from tests.support.direct_backend import DirectBackend, Place
+
+KINDS: dict[str, Callable[..., Any]] = {
+    "lock": Lock,
+    "rlock": RLock,
+    "rwlock": lambda client, name, **options: RWLock(client, name, **options).read(),
+    "semaphore": Semaphore,
+    "locks": lambda client, name, **options: Locks(client, name, "other", write=["third"], **options),
+}
+
+
+def sleep(client: DirectBackend, seconds: float) -> None:
+    run_blocking(client.sleep(until=client.now() + seconds))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
+    client = Place().client()
+    lock = KINDS[kind](client, "stock", max_hold="20s", label="task 7")
+    held = lock.acquire()
+    assert lock.holder().owner.label == "task 7"
+    sleep(client, 19)
+    held.extend()
+    sleep(client, 19)
+    held.check()
+    sleep(client, 2)
+    assert held.lost
+    assert client.place.server.keys(b"") == []
+    with pytest.raises(LockLost, match="overdue"):
+        held.extend()
+    assert held.release() is False
+
+
+def test_nested_acquisitions_share_one_timer() -> None:
+    client = Place().client()
+    lock = RLock(client, "stock", max_hold=20)
+    outer = lock.acquire()
+    sleep(client, 15)
+    inner = lock.acquire()
+    sleep(client, 6)
+    assert (outer.cause, inner.cause) == ("overdue", "overdue")
+    with pytest.raises(LockLost, match="overdue"):
+        lock.acquire()
+
+
+def test_an_asyncio_block_is_cancelled() -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client, client.lock("stock", max_hold=0.2):
+            await asyncio.Event().wait()
+
+    with pytest.raises(LockLost, match="overdue"):
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize("options", [{"max_hold": 0}, {"max_hold": "soon"}, {"label": 7}, {"label": "x" * 201}])
+def test_invalid_arguments(options: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match=next(iter(options))):
+        Lock(Place().client(), "stock", **options)
