@@ -296,10 +296,7 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1, 1), hold=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = WaitQueue._advance
-
-    async def advance(self: WaitQueue, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
-        await plain(self, ticket, fence, options, retrier)
+    async def advance(*_args: Any) -> bool:
         return True
 
     swap(stack, WaitQueue, "_advance", advance)

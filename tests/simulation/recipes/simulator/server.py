@@ -175,8 +175,8 @@ class SimServer:
         return index.metadata(key)[0] if key in index.live else 0
 
     def before(self, prefix: bytes, revision: int) -> Sequence[KeyValue]:
-        """All keys with this prefix that were created before `revision`, without their values."""
-        request = Get(prefix, prefix_end(prefix), keys_only=True, max_create_revision=revision - 1)
+        """All keys with this prefix that were created before `revision`. A keys-only read would omit their leases."""
+        request = Get(prefix, prefix_end(prefix), max_create_revision=revision - 1)
         answer = self.machine.range(convert.request(request))
         return convert.range_result(rpc_pb2.RangeResponse.FromString(answer)).items
 
