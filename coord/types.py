@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
     from coord.recipes._blocking.jobs.progress import Progress, Reporter
     from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
+    from coord.recipes._blocking.locks.adoption import Adoption
     from coord.recipes._blocking.locks.lock import Lock
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
     from coord.recipes._blocking.locks.rlock import ReentrantGuard, RLock
@@ -119,6 +120,7 @@ if TYPE_CHECKING:
     )
     from coord.recipes.jobs.runs import JobRun, RunOutcome
     from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
+    from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph, LockState, LockWait
     from coord.recipes.locks.lock import AsyncLock
@@ -151,7 +153,9 @@ if TYPE_CHECKING:
     __all__ = [
         "Access",
         "Address",
+        "Adoption",
         "Alarm",
+        "AsyncAdoption",
         "AsyncAuth",
         "AsyncBarrier",
         "AsyncClient",

@@ -13,7 +13,7 @@ from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.jobs.progress import AsyncProgress
     from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
+    from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
     from coord.recipes.locks.multi import AsyncLocks, AsyncMultiGuard
@@ -72,6 +73,8 @@ class AsyncRecipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> AsyncLock:
         """A fair lock across processes: ``async with client.lock("stock") as held: ...``.
 
@@ -79,7 +82,7 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.lock import AsyncLock
 
-        return AsyncLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def rlock(
         self: RecipeClient,
@@ -89,6 +92,8 @@ class AsyncRecipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> AsyncRLock:
         """A reentrant lock, like `threading.RLock`: ``async with client.rlock("stock"): ...``.
 
@@ -96,7 +101,9 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.rlock import AsyncRLock
 
-        return AsyncRLock(self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncRLock(
+            self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+        )
 
     def rwlock(
         self: RecipeClient,
@@ -105,6 +112,8 @@ class AsyncRecipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> AsyncRWLock:
         """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
@@ -112,16 +121,19 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.rwlock import AsyncRWLock
 
-        return AsyncRWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncRWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def semaphore(
         self: RecipeClient,
         name: str | bytes,
         value: int = 1,
         *,
+        permits: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> AsyncSemaphore:
         """A fair semaphore, like `threading.BoundedSemaphore`: ``async with client.semaphore("pool", 3): ...``.
 
@@ -129,14 +141,28 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.semaphore import AsyncSemaphore
 
-        return AsyncSemaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncSemaphore(
+            self,
+            name,
+            value,
+            permits=permits,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
+            max_hold=max_hold,
+            label=label,
+        )
 
     def locks(
         self: RecipeClient,
         *names: str | bytes,
+        read: Iterable[str | bytes] = (),
+        write: Iterable[str | bytes] = (),
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> AsyncLocks:
         """Several locks, acquired together: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
@@ -144,7 +170,35 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.multi import AsyncLocks
 
-        return AsyncLocks(self, *names, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncLocks(
+            self,
+            *names,
+            read=read,
+            write=write,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
+            max_hold=max_hold,
+            label=label,
+        )
+
+    def adopt(
+        self: RecipeClient,
+        token: str,
+        *,
+        ttl: Duration = 10,
+        timeout: Timeout = DEFAULT,
+        on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
+    ) -> AsyncAdoption:
+        """Takes over a lock that its holder has detached: ``async with client.adopt(token) as held: ...``.
+
+        See `coord.aio.adopt`.
+        """
+        from coord.recipes.locks.adoption import AsyncAdoption
+
+        return AsyncAdoption(self, token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def synchronized(
         self: RecipeClient,
@@ -153,6 +207,8 @@ class AsyncRecipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
         guard: str | None = None,
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
@@ -161,7 +217,9 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.locks.synchronized import async_synchronized
 
-        return async_synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
+        return async_synchronized(
+            self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
+        )
 
     async def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.

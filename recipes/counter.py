@@ -20,7 +20,7 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import OutOfBounds
 from coord.recipes._base.change_log import SECOND, ChangeLog, Period
-from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
 
 
 class Bounds(NamedTuple):
@@ -48,6 +48,7 @@ def _parse_addition(change: bytes) -> tuple[int, Bounds]:
     return int(amount), Bounds(*(None if each == b"-" else int(each) for each in (minimum, maximum)))
 
 
+@lru_cache(maxsize=256)
 def _encode_addition(amount: int, bounds: Bounds) -> bytes:
     return b" ".join([b"-" if each is None else b"%d" % each for each in (amount, *bounds)])
 
@@ -151,11 +152,8 @@ class AsyncCounter(Named):
             None if maximum is None else check_int(maximum, "maximum"),
         )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        self._options = CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
-
-    @property
-    def _stored(self) -> StoredCounter:
-        return StoredCounter(self._client._backend, self._key, self._options, time.time)
+        key, options = self._key, CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+        self._stored = PerBackend(client, lambda backend: StoredCounter(backend, key, options, time.time))
 
     async def get(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current value.
@@ -163,7 +161,7 @@ class AsyncCounter(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return await run_async(self._stored.get(self._deadline(timeout)))
+        return await run_async(self._stored().get(self._deadline(timeout)))
 
     async def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Add `n` and return the new value. Concurrent additions do not conflict.
@@ -174,7 +172,7 @@ class AsyncCounter(Named):
             CallTimeout: If the timeout expires. The counter is unchanged.
             OutcomeUnknown: If the update may have been applied.
         """
-        return await run_async(self._stored.add(check_int(n, "n"), self._deadline(timeout)))
+        return await run_async(self._stored().add(check_int(n, "n"), self._deadline(timeout)))
 
     async def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Subtract `n` and return the new value. See `add` for the errors."""
@@ -202,4 +200,4 @@ class AsyncCounter(Named):
         return new
 
     async def _swap(self, transform: Callable[[int], int | None], timeout: Timeout) -> int | None:
-        return await run_async(self._stored.swap(transform, self._deadline(timeout)))
+        return await run_async(self._stored().swap(transform, self._deadline(timeout)))

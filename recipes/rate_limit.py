@@ -26,7 +26,7 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
 from coord.errors import CallTimeout, LockTimeout, OutcomeUnknown, UsageError, WaitTimeout
 from coord.recipes._base.change_log import SECOND, ChangeLog, Period
-from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.wait_queue import Turn, WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 
@@ -93,6 +93,7 @@ class TokenBucket(ChangeLog[BucketState]):
         super().__init__(backend, b"rate-limits", name, wall_clock)
         self._name = name
         self._rate = rate
+        self._fill_time = rate.fill_time
 
     async def acquire(self, tokens: int, options: AcquireOptions) -> None:
         """Take tokens, and wait for a turn if there are too few.
@@ -181,7 +182,7 @@ class TokenBucket(ChangeLog[BucketState]):
 
     def _period(self, current: Period | None, now: int) -> Period:
         """The bucket lingers until it is full for the slowest rate that has used it."""
-        linger = max(self._rate.fill_time, 0 if current is None else current.linger)
+        linger = max(self._fill_time, 0 if current is None else current.linger)
         end = now + max(linger, MIN_PERIOD)
         if current is not None and current.linger == linger and now < current.end <= end + MAX_CLOCK_LEAD:
             return current
@@ -228,11 +229,9 @@ class AsyncRateLimit(Named):
         if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
-        self._rate = Rate(rate / length, capacity)
-
-    @property
-    def _bucket(self) -> TokenBucket:
-        return TokenBucket(self._client._backend, self._key, self._rate, time.time)
+        key, speed = self._key, Rate(rate / length, capacity)
+        self._rate = speed
+        self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
     async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
@@ -247,7 +246,7 @@ class AsyncRateLimit(Named):
             UsageError: If `n` exceeds the burst.
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
-        await run_async(self._bucket.acquire(self._check_tokens(n), options))
+        await run_async(self._bucket().acquire(self._check_tokens(n), options))
 
     async def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.
@@ -258,7 +257,7 @@ class AsyncRateLimit(Named):
         """
         tokens = self._check_tokens(n)
         self._client._backend.check_reachable()
-        return not await run_async(self._bucket.take(tokens, self._deadline(DEFAULT)))
+        return not await run_async(self._bucket().take(tokens, self._deadline(DEFAULT)))
 
     async def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.
@@ -266,7 +265,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return await run_async(self._bucket.available(self._deadline(timeout)))
+        return await run_async(self._bucket().available(self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Refill the bucket.
@@ -274,7 +273,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
-        await run_async(self._bucket.clear(self._deadline(timeout)))
+        await run_async(self._bucket().clear(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
         return check_int(n, "n", minimum=1, maximum=self._rate.burst)

@@ -13,7 +13,7 @@ from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.jobs.progress import AsyncProgress
     from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
+    from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
     from coord.recipes.locks.multi import AsyncLocks, AsyncMultiGuard
@@ -67,6 +68,8 @@ def lock(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
 ) -> AsyncLock:
     """A fair lock across processes: ``async with client.lock("stock") as held: ...``.
 
@@ -76,10 +79,13 @@ def lock(
     Args:
         name: The name of the lock.
         ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
-            the lock can be held.
+            the lock can be held; see `max_hold`.
         timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
         on_lost: Called with the guard if the lock is lost. It runs on the event loop in asyncio, or in a new thread in
             blocking code.
+        max_hold: If given, the lock is lost this long after it was acquired, unless ``held.extend()`` restarts the
+            timer. An asyncio block is then cancelled, but blocking code keeps running without the lock.
+        label: A short text, such as a task ID, that ``coord locks`` and the console show.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -94,7 +100,9 @@ def lock(
     """
     from coord.recipes.locks.lock import AsyncLock
 
-    return AsyncLock(default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncLock(
+        default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )
 
 
 def rlock(
@@ -104,6 +112,8 @@ def rlock(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
 ) -> AsyncRLock:
     """A reentrant lock, like `threading.RLock`: ``async with client.rlock("stock"): ...``.
 
@@ -116,6 +126,8 @@ def rlock(
         ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
+        max_hold: As for `lock`. Nested acquisitions share one timer, and do not restart it.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name or the owner is empty, or a duration is invalid.
@@ -130,7 +142,9 @@ def rlock(
     """
     from coord.recipes.locks.rlock import AsyncRLock
 
-    return AsyncRLock(default_or_later(), name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncRLock(
+        default_or_later(), name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )
 
 
 def rwlock(
@@ -139,6 +153,8 @@ def rwlock(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
 ) -> AsyncRWLock:
     """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
@@ -150,6 +166,8 @@ def rwlock(
         ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
+        max_hold: As for `lock`.
+        label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -166,16 +184,21 @@ def rwlock(
     """
     from coord.recipes.locks.rwlock import AsyncRWLock
 
-    return AsyncRWLock(default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncRWLock(
+        default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )
 
 
 def semaphore(
     name: str | bytes,
     value: int = 1,
     *,
+    permits: int = 1,
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncPermit], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
 ) -> AsyncSemaphore:
     """A fair semaphore, like `threading.BoundedSemaphore`: ``async with client.semaphore("pool", 3): ...``.
 
@@ -183,13 +206,16 @@ def semaphore(
 
     Args:
         name: The name of the semaphore.
-        value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
+        value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
+        permits: How many permits each acquisition takes.
         ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
+        max_hold: As for `lock`.
+        label: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, or `value` or a duration is invalid.
+        UsageError: If the name is empty, `value` or a duration is invalid, or `permits` exceeds `value`.
 
     Example:
         >>> import coord
@@ -201,24 +227,42 @@ def semaphore(
     """
     from coord.recipes.locks.semaphore import AsyncSemaphore
 
-    return AsyncSemaphore(default_or_later(), name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncSemaphore(
+        default_or_later(),
+        name,
+        value,
+        permits=permits,
+        ttl=ttl,
+        timeout=timeout,
+        on_lost=on_lost,
+        max_hold=max_hold,
+        label=label,
+    )
 
 
 def locks(
     *names: str | bytes,
+    read: Iterable[str | bytes] = (),
+    write: Iterable[str | bytes] = (),
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncMultiGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
 ) -> AsyncLocks:
     """Several locks, acquired together: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    Either all locks are acquired or none. Order and duplicates do not matter. Each name is an ordinary `lock`.
+    Either all locks are acquired or none. Order and duplicates do not matter.
 
     Args:
-        names: The names of up to 100 locks.
+        names: The names of ordinary locks; see `lock`. There may be up to 100 names in total.
+        read: The names of read/write locks to acquire for reading; see `rwlock`.
+        write: The names of read/write locks to acquire for writing, even if they are also in `read`.
         ttl: As for `lock`.
         timeout: As for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
+        max_hold: As for `lock`. It applies to all locks, from when the last one was acquired.
+        label: As for `lock`.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -232,7 +276,59 @@ def locks(
     """
     from coord.recipes.locks.multi import AsyncLocks
 
-    return AsyncLocks(default_or_later(), *names, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncLocks(
+        default_or_later(),
+        *names,
+        read=read,
+        write=write,
+        ttl=ttl,
+        timeout=timeout,
+        on_lost=on_lost,
+        max_hold=max_hold,
+        label=label,
+    )
+
+
+def adopt(
+    token: str,
+    *,
+    ttl: Duration = 10,
+    timeout: Timeout = DEFAULT,
+    on_lost: Callable[[AsyncGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
+) -> AsyncAdoption:
+    """Takes over a lock that its holder has detached: ``async with client.adopt(token) as held: ...``.
+
+    Exactly one adoption of a token succeeds. It does not wait for other clients. Entering the block raises `LockLost`
+    if the token has expired or has already been used. If the server is unreachable, it raises `CallTimeout` and the
+    token stays valid, or `OutcomeUnknown`, after which the lock ends by itself.
+
+    Args:
+        token: The result of ``held.detach()``. The client must have the same namespace as the one that detached it.
+        ttl: As for `lock`.
+        timeout: The timeout of the requests. The default is the client's timeout.
+        on_lost: As for `lock`.
+        max_hold: As for `lock`. The limit of the previous holder does not carry over.
+        label: As for `lock`. The default is the label of the previous holder.
+
+    Raises:
+        UsageError: If an argument is invalid.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client:
+        ...     async with client.lock("stock") as first:
+        ...         token = await first.detach(ttl="10m")
+        ...     async with client.adopt(token) as second:
+        ...         second.fence == first.fence
+        True
+    """
+    from coord.recipes.locks.adoption import AsyncAdoption
+
+    return AsyncAdoption(
+        default_or_later(), token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )
 
 
 def synchronized(
@@ -241,6 +337,8 @@ def synchronized(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncGuard], object] | None = None,
+    max_hold: Duration | None = None,
+    label: str | None = None,
     guard: str | None = None,
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
     """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
@@ -250,6 +348,8 @@ def synchronized(
         ttl: As for `lock`.
         timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
         on_lost: As for `lock`.
+        max_hold: As for `lock`.
+        label: As for `lock`.
         guard: The name of the keyword argument that receives the guard.
 
     Raises:
@@ -257,7 +357,9 @@ def synchronized(
     """
     from coord.recipes.locks.synchronized import async_synchronized
 
-    return async_synchronized(default, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
+    return async_synchronized(
+        default, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
+    )
 
 
 async def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:

@@ -170,10 +170,10 @@ class BackendBase(Backend):
         assert isinstance(session, LeaseSession)  # sessions only ever come from this backend
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
-    def adopt(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
-        """See `Backend.adopt`."""
+    def ticket_for(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
+        """See `Backend.ticket_for`."""
         assert isinstance(session, LeaseSession)
-        return self._keeper.keeper.ledger.adopt(session, key, value, holder)
+        return self._keeper.keeper.ledger.ticket_for(session, key, value, holder)
 
     def hand_over(self, ticket: Any, value: bytes) -> bool:
         """See `Backend.hand_over`."""

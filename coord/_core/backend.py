@@ -282,7 +282,7 @@ class Backend(Protocol):
         """
         ...
 
-    def adopt(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
+    def ticket_for(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
         """Create a ticket for an existing key, whose claim writes `value`. Only that value is ever deleted."""
         ...
 

@@ -81,6 +81,7 @@ class Snapshot(NamedTuple, Generic[S]):
         previous: The state before the last of the changes.
         state: The state after all changes, or None if there is no base.
         alone: Whether no other caller seems to be writing.
+        swaps: How many swaps in a row have succeeded.
     """
 
     revision: int = 0
@@ -91,6 +92,7 @@ class Snapshot(NamedTuple, Generic[S]):
     previous: S | None = None
     state: S | None = None
     alone: bool = True
+    swaps: int = 0
 
     def state_at(self, now: int) -> S | None:
         """Return the state, or None if it has expired."""
@@ -128,6 +130,7 @@ class _ClientState:
 
 
 _clients: Final = BackendLocal(_ClientState)
+_UNKNOWN: Final = "the update may or may not have been applied"
 _by_revision: Final = attrgetter("mod_revision")
 
 
@@ -143,6 +146,9 @@ class ChangeLog(ABC, Generic[S]):
 
     fold_after: ClassVar[int] = 8
     """The caller that appends this many changes after the base was written folds them."""
+
+    bare_after: ClassVar[int] = 16
+    """After this many successful swaps in a row, a swap is first sent without its fallback, which halves its cost."""
 
     def __init__(self, backend: Backend, recipe: bytes, name: bytes, wall_clock: Callable[[], float]) -> None:
         self._backend = backend
@@ -281,49 +287,62 @@ class ChangeLog(ABC, Generic[S]):
         return receipt
 
     async def _send(self, attempt: _Attempt[S], receipt: Receipt, retrier: Retrier) -> Snapshot[S]:
-        seen, period = attempt.seen, attempt.period
+        seen, period, count = attempt.seen, attempt.period, receipt.increment()
+        if seen.swaps >= self.bare_after and period == seen.period and (base := self._base(attempt, 0)):
+            # If this fails, it counts as a copy of the complete request that was never executed.
+            response = await self._resolve(Txn((receipt.unchanged, *self._unchanged(attempt)), (base, count)), retrier)
+            if response.succeeded:
+                return self._swapped(attempt, base, response)
         key, lease = self._unused_key(seen, receipt), 0
         if period is not None:
             ttl = (period.end + period.linger - attempt.now) / SECOND
-            lease = await shared_lease(self._backend, (self._key, key), ttl, retrier.deadline)
-        count = receipt.increment()
+            lease = await self._lease((self._key, key), ttl, retrier)
         append = self._append(attempt, key, lease)
         then = (self._read_all, count) if append is None else (append, self._read_all, count)
         request = Txn((receipt.unchanged,), then, (Get(count.key),))
-        base = self._base(attempt, lease)
-        if base is not None:
+        if base := self._base(attempt, lease):
             writes = (base, count, Delete(self._changes, self._end)) if seen.changes else (base, count)
             request = Txn((*request.compares, *self._unchanged(attempt)), writes, (request,))
         response = await self._resolve(request, retrier)
-        revision = response.header.revision
-        if base is not None:
-            if response.succeeded:
-                written = KeyValue(base.key, base.value, mod_revision=revision)
-                return Snapshot(revision, self._backend.now(), written, period, state=_stored(attempt.outcome))
-            response = _nested(response)
-        if not response.succeeded:
-            return await self._recover(receipt, response.range(0).first, retrier)
-        return self._snapshot(response.range(-2), revision, seen)
+        if base and response.succeeded:
+            return self._swapped(attempt, base, response)
+        fallback = _nested(response) if base else response
+        if not fallback.succeeded:
+            return await self._recover(receipt, fallback.range(0).first, retrier)
+        return self._snapshot(fallback.range(-2), response.header.revision, seen)
+
+    def _swapped(self, attempt: _Attempt[S], base: Put, response: TxnResult) -> Snapshot[S]:
+        revision, state, swaps = response.header.revision, _stored(attempt.outcome), attempt.seen.swaps + 1
+        written = KeyValue(base.key, base.value, 0, revision)
+        return Snapshot(revision, self._backend.now(), written, attempt.period, (), None, state, True, swaps)
+
+    async def _lease(self, keys: tuple[bytes, ...], ttl: float, retrier: Retrier) -> int:
+        try:
+            return await retrier.repeat(lambda deadline: shared_lease(self._backend, keys, ttl, deadline))
+        except CoordError as error:
+            if retrier.in_doubt:
+                raise OutcomeUnknown(_UNKNOWN) from error
+            raise
 
     async def _resolve(self, request: Txn, retrier: Retrier) -> TxnResult:
         try:
-            return (await retrier.resolve(request))[0]
+            return (await retrier.resolve(request, in_doubt=retrier.in_doubt))[0]
         except LeaseNotFound as error:
             forget_shared_leases(self._backend)
             if retrier.in_doubt:
-                raise OutcomeUnknown("the lease expired; the update may or may not have been applied") from error
+                raise OutcomeUnknown(f"the lease expired; {_UNKNOWN}") from error
             raise PlaceLost from error
 
     async def _recover(self, receipt: Receipt, found: KeyValue | None, retrier: Retrier) -> Snapshot[S]:
         """Return the snapshot at the revision at which an earlier copy of the request was executed."""
         if found is None or not receipt.shows_applied(found):
             if retrier.in_doubt:
-                raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
+                raise OutcomeUnknown(f"the lease expired; {_UNKNOWN}")
             raise PlaceLost
         try:
             keys = await retrier.read(self._read_all._replace(revision=found.mod_revision))
         except CoordError as error:
-            raise OutcomeUnknown("the response was lost; the update may or may not have been applied") from error
+            raise OutcomeUnknown(f"the response was lost; {_UNKNOWN}") from error
         return self._snapshot(keys, found.mod_revision)
 
     def _base(self, attempt: _Attempt[S], lease: int) -> Put | None:
@@ -333,7 +352,7 @@ class ChangeLog(ABC, Generic[S]):
         if continues and not seen.alone and attempt.change is not None:
             return None
         value = self._stamped(period, _stored(attempt.outcome))
-        return Put(self._key, value, ignore_lease=True) if continues and lease else Put(self._key, value, lease)
+        return Put(self._key, value, ignore_lease=True) if continues and period else Put(self._key, value, lease)
 
     def _unchanged(self, attempt: _Attempt[S]) -> tuple[Compare, ...]:
         """Return the conditions of a swap."""

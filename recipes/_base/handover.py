@@ -99,7 +99,7 @@ async def adopt(
         if found is None or not found.value.startswith(HANDED_OVER + token.id.encode()):
             return _too_late(token, expired=found is None)
         move, waiter = Put(token.key, _adopted(description, found.value), session.lease), Waiter()
-        ticket = backend.adopt(session, token.key, move.value, holder=waiter)
+        ticket = backend.ticket_for(session, token.key, move.value, holder=waiter)
         try:
             response, _ = await retrier.resolve(_move(move, found.value, found.create_revision), ticket)
             if not _moved(response, move):

@@ -13,7 +13,7 @@ from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
     from coord.recipes._blocking.jobs.progress import Progress
     from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
+    from coord.recipes._blocking.locks.adoption import Adoption
     from coord.recipes._blocking.locks.lock import Lock
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
     from coord.recipes._blocking.locks.rlock import ReentrantGuard, RLock
@@ -76,6 +77,8 @@ class Recipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Guard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> Lock:
         """A fair lock across processes: ``with client.lock("stock") as held: ...``.
 
@@ -83,7 +86,7 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.lock import Lock
 
-        return Lock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return Lock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def rlock(
         self: RecipeClient,
@@ -93,6 +96,8 @@ class Recipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[ReentrantGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> RLock:
         """A reentrant lock, like `threading.RLock`: ``with client.rlock("stock"): ...``.
 
@@ -100,7 +105,7 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.rlock import RLock
 
-        return RLock(self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return RLock(self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def rwlock(
         self: RecipeClient,
@@ -109,6 +114,8 @@ class Recipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Guard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> RWLock:
         """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
@@ -116,16 +123,19 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.rwlock import RWLock
 
-        return RWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return RWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def semaphore(
         self: RecipeClient,
         name: str | bytes,
         value: int = 1,
         *,
+        permits: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Permit], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> Semaphore:
         """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
@@ -133,14 +143,28 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.semaphore import Semaphore
 
-        return Semaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return Semaphore(
+            self,
+            name,
+            value,
+            permits=permits,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
+            max_hold=max_hold,
+            label=label,
+        )
 
     def locks(
         self: RecipeClient,
         *names: str | bytes,
+        read: Iterable[str | bytes] = (),
+        write: Iterable[str | bytes] = (),
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
     ) -> Locks:
         """Several locks, acquired together: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
@@ -148,7 +172,35 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.multi import Locks
 
-        return Locks(self, *names, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return Locks(
+            self,
+            *names,
+            read=read,
+            write=write,
+            ttl=ttl,
+            timeout=timeout,
+            on_lost=on_lost,
+            max_hold=max_hold,
+            label=label,
+        )
+
+    def adopt(
+        self: RecipeClient,
+        token: str,
+        *,
+        ttl: Duration = 10,
+        timeout: Timeout = DEFAULT,
+        on_lost: Callable[[Guard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
+    ) -> Adoption:
+        """Takes over a lock that its holder has detached: ``with client.adopt(token) as held: ...``.
+
+        See `coord.adopt`.
+        """
+        from coord.recipes._blocking.locks.adoption import Adoption
+
+        return Adoption(self, token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
 
     def synchronized(
         self: RecipeClient,
@@ -157,6 +209,8 @@ class Recipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Guard], object] | None = None,
+        max_hold: Duration | None = None,
+        label: str | None = None,
         guard: str | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
@@ -165,7 +219,9 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.locks.synchronized import synchronized
 
-        return synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
+        return synchronized(
+            self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
+        )
 
     def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.

@@ -10,7 +10,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 
 
@@ -56,11 +56,8 @@ class Counter(Named):
             None if maximum is None else check_int(maximum, "maximum"),
         )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        self._options = CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
-
-    @property
-    def _stored(self) -> StoredCounter:
-        return StoredCounter(self._client._backend, self._key, self._options, time.time)
+        key, options = self._key, CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+        self._stored = PerBackend(client, lambda backend: StoredCounter(backend, key, options, time.time))
 
     def get(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current value.
@@ -68,7 +65,7 @@ class Counter(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return run_blocking(self._stored.get(self._deadline(timeout)))
+        return run_blocking(self._stored().get(self._deadline(timeout)))
 
     def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Add `n` and return the new value. Concurrent additions do not conflict.
@@ -79,7 +76,7 @@ class Counter(Named):
             CallTimeout: If the timeout expires. The counter is unchanged.
             OutcomeUnknown: If the update may have been applied.
         """
-        return run_blocking(self._stored.add(check_int(n, "n"), self._deadline(timeout)))
+        return run_blocking(self._stored().add(check_int(n, "n"), self._deadline(timeout)))
 
     def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Subtract `n` and return the new value. See `add` for the errors."""
@@ -107,4 +104,4 @@ class Counter(Named):
         return new
 
     def _swap(self, transform: Callable[[int], int | None], timeout: Timeout) -> int | None:
-        return run_blocking(self._stored.swap(transform, self._deadline(timeout)))
+        return run_blocking(self._stored().swap(transform, self._deadline(timeout)))

@@ -12,7 +12,7 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
 from coord.errors import UsageError
 from coord.recipes._base.change_log import SECOND
-from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.waiting import acquire_options
 from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket
 
@@ -51,11 +51,9 @@ class RateLimit(Named):
         if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
-        self._rate = Rate(rate / length, capacity)
-
-    @property
-    def _bucket(self) -> TokenBucket:
-        return TokenBucket(self._client._backend, self._key, self._rate, time.time)
+        key, speed = self._key, Rate(rate / length, capacity)
+        self._rate = speed
+        self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
         """Consume `n` tokens, waiting until they are available.
@@ -70,7 +68,7 @@ class RateLimit(Named):
             UsageError: If `n` exceeds the burst.
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
-        run_blocking(self._bucket.acquire(self._check_tokens(n), options))
+        run_blocking(self._bucket().acquire(self._check_tokens(n), options))
 
     def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.
@@ -81,7 +79,7 @@ class RateLimit(Named):
         """
         tokens = self._check_tokens(n)
         self._client._backend.check_reachable()
-        return not run_blocking(self._bucket.take(tokens, self._deadline(DEFAULT)))
+        return not run_blocking(self._bucket().take(tokens, self._deadline(DEFAULT)))
 
     def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.
@@ -89,7 +87,7 @@ class RateLimit(Named):
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
-        return run_blocking(self._bucket.available(self._deadline(timeout)))
+        return run_blocking(self._bucket().available(self._deadline(timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Refill the bucket.
@@ -97,7 +95,7 @@ class RateLimit(Named):
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
-        run_blocking(self._bucket.clear(self._deadline(timeout)))
+        run_blocking(self._bucket().clear(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
         return check_int(n, "n", minimum=1, maximum=self._rate.burst)

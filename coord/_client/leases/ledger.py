@@ -85,8 +85,8 @@ class Ledger:
             self.hold(ticket, holder)
         return ticket
 
-    def adopt(self, session: LeaseSession, key: bytes, value: bytes, holder: object) -> Ticket:
-        """Create a ticket for an existing key; see `coord._core.backend.Backend.adopt`."""
+    def ticket_for(self, session: LeaseSession, key: bytes, value: bytes, holder: object) -> Ticket:
+        """Create a ticket for an existing key; see `coord._core.backend.Backend.ticket_for`."""
         ticket = Ticket(self, session, key, only_value=value, suffix=b"#%x" % next(self._serials))
         self.tickets[ticket.id] = ticket
         self.hold(ticket, holder)

@@ -51,9 +51,10 @@ class Shape:
 
 
 class EagerCounter(StoredCounter):
-    """Folds often enough for a short run."""
+    """Takes every path within a short run."""
 
     fold_after = 2
+    bare_after = 1
 
 
 class CounterScenario(Scenario):

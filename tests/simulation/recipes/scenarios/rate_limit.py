@@ -59,9 +59,10 @@ class Grant(NamedTuple):
 
 
 class EagerBucket(TokenBucket):
-    """Folds often enough for a short run."""
+    """Takes every path within a short run."""
 
     fold_after = 2
+    bare_after = 1
 
 
 class RateLimitScenario(Scenario):
