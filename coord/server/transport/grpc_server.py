@@ -166,12 +166,11 @@ class GrpcServer:
     # New connections
 
     async def _accept(self, listener: _Listener, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         while True:
             while local_sockets.needs_admission(listening) and len(self._accepting) > _ADMISSIONS_MAX:
                 await asyncio.wait(self._accepting, return_when=asyncio.FIRST_COMPLETED)
             try:
-                client, _ = await loop.sock_accept(listening)
+                client = await listeners.accept(listening)
             except OSError as error:
                 _log.warning("cannot accept a connection", address=str(listener.url), error=str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)

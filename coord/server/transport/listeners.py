@@ -76,6 +76,18 @@ async def readable(sock: socket.socket) -> None:
         loop.remove_reader(sock)
 
 
+async def accept(listening: socket.socket) -> socket.socket:
+    """Return the next connection. `loop.sock_accept` would leak one that arrives just before it is cancelled."""
+    while True:
+        try:
+            client, _ = listening.accept()
+        except BlockingIOError:
+            await readable(listening)
+        else:
+            client.setblocking(False)
+            return client
+
+
 def _bind_port(host: str, port: int) -> list[socket.socket]:
     """Bind one port on all addresses of `host`."""
     if host in _ANY_ADDRESS:

@@ -59,13 +59,13 @@ class NetworkLoop(Loop):
         for transport in [each for each in self.network.transports if each.loop is self]:
             transport.abort()
 
-    async def sock_accept(self, sock: socket.socket) -> Any:
+    async def accept(self, sock: socket.socket) -> Any:
         address, listeners = (self.name, int(Path(sock.getsockname()).name)), self.network.listeners
         if address not in listeners:
             listeners[address] = asyncio.Queue()
             self.resources.callback(sock.close)
         try:
-            return await listeners[address].get(), None
+            return await listeners[address].get()
         except asyncio.CancelledError:
             del listeners[address]
             raise

@@ -20,6 +20,7 @@ from coord.server.config.server_config import ServerConfig
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.runtime import logs
+from coord.server.transport import listeners
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
 from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault, lose_disk_while_founding
@@ -89,6 +90,10 @@ class Simulation:
             self.clients.counts["snapshots"] += 1
             real(replica, *arguments)
 
+        def accept(listening: Any) -> Any:
+            loop: Any = asyncio.get_running_loop()
+            return loop.accept(listening)
+
         def log(record: logging.LogRecord) -> None:
             self.world.note(record.getMessage())
             if "a handler failed" in record.getMessage() and self.world.running and not self.world.running.dead:
@@ -101,6 +106,7 @@ class Simulation:
             with (
                 mock.patch.object(RaftDriver, "take_committed", take_committed),
                 mock.patch.object(Replica, "finish_restore", finish_restore),
+                mock.patch.object(listeners, "accept", accept),
                 mock.patch.multiple(logger, handlers=[handler], propagate=False),
             ):
                 yield
