@@ -76,7 +76,7 @@ def _row(endpoint: str, answer: ServerStatus | CoordError) -> tuple[str, ...]:
     return (
         endpoint,
         "no" if answer.errors else "yes",
-        f"coord {answer.coord_version}" if answer.coord_version else f"etcd {answer.version}",
+        f"coord {answer.coord_version} (API {answer.version})" if answer.coord_version else f"etcd {answer.version}",
         f"{answer.db_size / 1e6:.1f} MB",
         leads,
         str(answer.raft_term),
