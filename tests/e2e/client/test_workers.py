@@ -85,6 +85,10 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
         assert (work.depth().ready, work.depth().total) == (1, 1)
 
 
+def wait_for_depth(work: coord.Queue, left: int) -> None:
+    until(lambda: work.depth().total <= left, "the workers make progress", 4 * PATIENCE)
+
+
 @pytest.mark.slow
 def test_exactly_the_failing_jobs_are_dead(
     fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path
@@ -95,8 +99,8 @@ def test_exactly_the_failing_jobs_are_dead(
         work = client.queue("work")
         ids = work.put_many({"number": n, "seconds": 0.05, "fails": n % 100 == 50} for n in range(JOBS))
         workers = [start(server.endpoint, style) for style in styles]
-        until(work.in_progress, "the workers have started")
-        while work.depth().total:
+        for left in range(JOBS - 1, 0, -max(60, JOBS // 42)):  # paced by progress, so that slow workers get to work
+            wait_for_depth(work, left)
             fault = ("kill", "stop", "restart", "pause", "kill", "stop", "pause")[faults.total() % 7]
             faults[fault] += 1
             worker = workers[victim := chance.randrange(len(workers))]
@@ -111,7 +115,7 @@ def test_exactly_the_failing_jobs_are_dead(
                 worker.send_signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
                 worker.wait(PATIENCE)
                 workers[victim] = start(server.endpoint, styles[victim])
-            time.sleep(chance.uniform(0, 0.5))
+        work.join(4 * PATIENCE)
         done = [int(number) for number in (tmp_path / "done").read_text().split()]
         print(f"{len(set(done))} done, {len(done) - len(set(done))} repeated, {work.depth()}, {dict(faults)}")
         assert set(done) == {n for n in range(JOBS) if n % 100 != 50}

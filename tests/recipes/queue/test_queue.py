@@ -271,8 +271,7 @@ def test_a_single_consumer_keeps_the_order_after_a_purge(place: Place) -> None:
 
 def test_a_consumer_that_has_lost_races_starves_no_job(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)  # the least fair choices
-    mail, rival, client = mail_queue(place), mail_queue(place), place.clients[0]
-    mail.put_many(range(200))
+    mail, rival, client = mail_queue(place, *range(200)), mail_queue(place), place.clients[0]
     commit, races = client._commit, [True] * 5
 
     async def lose_race(request: Txn, *, deadline: float | None) -> Any:
