@@ -40,7 +40,7 @@ from coord.recipes.config.history import (
 )
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
-from coord.recipes.config.reports import AsyncReporter, ConfigStatus, read_reports, read_schemas
+from coord.recipes.config.reports import ConfigStatus, Reporter, read_reports, read_schemas
 from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
@@ -183,7 +183,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         if self._report and (following := self._following) is not None:
             describe = functools.partial(json_schema_of, self._model, self._schema)
             name = new_metadata(self._author).author
-            reporter = AsyncReporter(following, self._keys.prefix, name, self._schema, describe)
+            reporter = Reporter(following, self._keys.prefix, name, self._schema, describe)
             self._reporting = [
                 self._client._background(reporter.publish_schema, name=f"publish the schema of {self._label}"),
                 self._client._background(reporter.report, name=f"report on {self._label}"),
@@ -422,7 +422,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     async def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
         """Return the revision that each running process has applied, or why it rejected one.
 
-        A report lags by up to a second. A process that was killed is listed for up to 10 seconds.
+        A report lags by up to two seconds. A process that was killed is listed for up to 10 seconds.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.

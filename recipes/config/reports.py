@@ -20,9 +20,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from coord._core.backend import Backend, Declared
-from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord._core.waiting import AsyncMailbox
 from coord.errors import CallTimeout, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.keys import ROOT, all_of, own_range
@@ -42,11 +40,8 @@ SCHEMAS: Final = b"config-schemas"
 TTL: Final = 10
 """The default TTL of other recipes, so that a process needs no additional lease."""
 
-DELAY_SECONDS: Final = (0.25, 1.0)
-"""The range of the random delay before a write that all processes have a reason to send at the same time.
-
-Without it, the first reports would compete with the delivery of the change to the remaining processes.
-"""
+DELAY_SECONDS: Final = (0.5, 1.0)
+"""The range of the random delay before a write that all processes have a reason to send at the same time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +185,7 @@ def if_permitted(what: str) -> Iterator[None]:
         logger.debug("%s is not published: %s", what, error)
 
 
-class AsyncReporter:
+class Reporter:
     """The two background tasks that publish the report and the schema of an open configuration.
 
     Args:
@@ -224,7 +219,6 @@ class AsyncReporter:
     def _digest(self) -> str:
         return blake2b(self._document, digest_size=8).hexdigest()
 
-    @async_as_coroutine
     async def publish_schema(self, backend: Backend) -> None:
         """Publish the schema whenever it is missing."""
         key = _schema_key(self._prefix, self._digest)
@@ -233,25 +227,27 @@ class AsyncReporter:
             closing(KeyPresence(backend, key)) as presence,
             closing(KeptKey(backend, key)) as kept,
         ):
-            if not (await run_async(presence.next(None)))[-1]:
+            if not (await presence.next(None))[-1]:
                 kept.put(self._document)
             while True:
-                await run_async(presence.until_missing(self._random.uniform(*DELAY_SECONDS)))
+                await presence.until_missing(self._random.uniform(*DELAY_SECONDS))
                 kept.put(self._document)
 
-    @async_as_coroutine
     async def report(self, backend: Backend) -> None:
-        """Keep the report up to date."""
+        """Keep the report up to date.
+
+        The state is sampled periodically and written after a delay. Waking up or writing immediately would compete with
+        the delivery of the change to the remaining processes.
+        """
         key, following = _reports_of(self._prefix) + secrets.token_hex(8).encode(), self._following
         with if_permitted("the status"), closing(KeptKey(backend, key)) as kept:
-            await run_async(KeyPresence(backend, key).next(None))  # a user without access needs no lease
-            with following.waking(AsyncMailbox()) as news:
-                reported = None
-                while following.active:
-                    if (state := following.follower.snapshot) is not reported:
-                        kept.put(self._encode(reported := state))
-                    await news.wait()
-                    await run_async(backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS)))
+            await KeyPresence(backend, key).next(None)  # a user without access needs no lease
+            kept.put(self._encode(reported := following.follower.snapshot))
+            while following.active:
+                state = following.follower.snapshot
+                await backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS))
+                if state is not reported:
+                    kept.put(self._encode(reported := state))
 
     def _encode(self, state: ConfigState[Any]) -> bytes:
         rejected, error = 0, ""

@@ -24,7 +24,6 @@ from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import FollowTask
 from coord.recipes._blocking._base.failures import try_call
 from coord.recipes._blocking._base.view import LiveView
-from coord.recipes._blocking.config.reports import Reporter
 from coord.recipes.config.checks import check_texts
 from coord.recipes.config.config import DEFAULT_KEEP, Changes, Labels, T, Values, logger
 from coord.recipes.config.history import (
@@ -38,7 +37,7 @@ from coord.recipes.config.history import (
 )
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
-from coord.recipes.config.reports import ConfigStatus, read_reports, read_schemas
+from coord.recipes.config.reports import ConfigStatus, Reporter, read_reports, read_schemas
 from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
@@ -406,7 +405,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
         """Return the revision that each running process has applied, or why it rejected one.
 
-        A report lags by up to a second. A process that was killed is listed for up to 10 seconds.
+        A report lags by up to two seconds. A process that was killed is listed for up to 10 seconds.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
