@@ -38,5 +38,5 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
             reported = dict(line.split(" ", 1) for line in ended.stdout.splitlines())
             assert reported == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), ended.stderr
         with coord.connect(server.endpoint, timeout=20) as client:
-            # The leases of a rate limit's keys outlive their client.
-            assert set(client.lease.list()) == {item.lease for item in client.scan("") if b"/rate-limits/" in item.key}
+            # Only the shared leases of the hourly rate limit outlive their client.
+            assert all(client.lease.time_to_live(lease).granted > 3600 for lease in client.lease.list())

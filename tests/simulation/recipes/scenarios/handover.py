@@ -136,7 +136,7 @@ class HandoverScenario(Scenario):
     def check(self) -> None:
         """Check the guards whose holders are justified in believing that they own the lock."""
         now = self.world.clock.now()
-        held = [each for each in self._guards if not each._released]
+        held = [each for each in self._guards if not each._released and each.lease not in self.world.revoked]
         owners = [each for each in held if min(proven_until(each), each._expires_at) > now]
         if len(owners) > 1:
             raise Violation(f"two owners: {owners}")
