@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import os
 import socket
+from functools import lru_cache
 from typing import Final, NamedTuple
 
-from coord._core.model import RangeResult, TxnResult
+from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
@@ -182,9 +183,15 @@ class QueueHead:
         return Txn((claimed,), (*revert, Put(keys.returned)), (Put(keys.returned),))
 
 
+@lru_cache(maxsize=256)  # the pages that competing consumers read after each conflict mostly overlap
+def _ready_job(keys: QueueKeys, key: bytes, value: bytes, create_revision: int) -> ReadyJob | None:
+    entry = parse_ready(keys, KeyValue(key, value, create_revision=create_revision))
+    return None if entry is None else ReadyJob(entry, create_revision)
+
+
 def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
     """Return the jobs that precede all jobs beyond the page, in order. See the module docstring."""
-    jobs = [ReadyJob(entry, item.create_revision) for item in ready.items if (entry := parse_ready(keys, item))]
+    jobs = [job for item in ready.items if (job := _ready_job(keys, item.key, item.value, item.create_revision))]
     if ready.more and jobs:
         last = jobs[-1].entry
         jobs = [job for job in jobs if (job.entry.priority, job.entry.order) <= (last.priority, last.slot_revision)]
