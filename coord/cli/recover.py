@@ -6,6 +6,7 @@ import click
 
 from coord.cli import output
 from coord.cli.parsing import Command, confirm, yes_option
+from coord.cli.snapshot import NEXT_STEP
 from coord.server.config.server_config import ServerConfig
 
 
@@ -28,4 +29,4 @@ def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
 
     kept = recovery.recover(ServerConfig(data_dir=data_dir, wal_dir=wal_dir), ask)
     output.line(f"Recovered {data_dir}. The old files are in {kept}.")
-    output.line("Start all members as usual, the others with empty data directories.")
+    output.line(NEXT_STEP)

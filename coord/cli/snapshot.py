@@ -14,6 +14,11 @@ from coord.server.config.server_config import ServerConfig
 
 app = Group(help="Save and restore the data of a cluster.")
 
+NEXT_STEP = (
+    "Start all members as usual, the others with empty data directories. "
+    "Their --initial-cluster must list this member, or they found an empty cluster."
+)
+
 _BUMP_MAX = 1 << 62  # revisions have 63 bits and need room to grow afterwards
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path), help="File of the snapshot.")
@@ -88,4 +93,5 @@ def restore(
     restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
     if ignored["initial_cluster"]:
         output.problem("--initial-cluster has no effect here. Pass it to `coord server` on every member.")
-    output.line(f"Restored {file} into {data_dir}. Start all members as usual, the others with empty data directories.")
+    output.line(f"Restored {file} into {data_dir}.")
+    output.line(NEXT_STEP)

@@ -28,6 +28,7 @@ from coord.server.mvcc.records import record_key
 from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.runtime.steps import finish
+from coord.server.snapshot.restore import create_restored
 from coord.server.state.entry_pb2 import MembershipChange
 from coord.server.state.machine import StateMachine
 from coord.server.storage.backend import Bucket
@@ -269,6 +270,25 @@ def test_the_database_of_another_member_is_refused(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "two" / "data" / "member" / "db", stolen)
         with pytest.raises(BootRefused, match="belongs to another member"):
             open_member(config(tmp_path / "one"), asyncio.get_running_loop())
+
+    run(check)
+
+
+def test_the_old_log_is_not_replayed_onto_restored_data(tmp_path: Path) -> None:
+    settings = config(tmp_path, wal_dir=str(tmp_path / "wal"))
+
+    async def check() -> None:
+        member = await started(settings)
+        await put(member, b"k", b"v")
+        await member.stop()
+        shutil.rmtree(tmp_path / "data")
+        create_restored(config(tmp_path), RealFiles(), lambda _: ())
+        with pytest.raises(BootRefused, match="belongs to the old cluster"):
+            await started(settings)
+        shutil.rmtree(tmp_path / "wal")
+        member = await started(settings)
+        assert member.state.revision > 10**9
+        await member.stop()
 
     run(check)
 

@@ -99,7 +99,12 @@ def load_newcomer(config: ServerConfig, backend: Backend, random: Random) -> New
             f"the database holds log entry {index}, but there is no log in {config.log_directory}. "
             "Restore the log (check --wal-dir if it was on another disk) or restore from a snapshot."
         )
-    return describe(Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b""), config, random)
+    return describe(stored_newcomer(backend), config, random)
+
+
+def stored_newcomer(backend: Backend) -> Newcomer:
+    """Return what `store_newcomer` stored, or an empty message."""
+    return Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b"")
 
 
 def store_newcomer(backend: LmdbBackend, newcomer: Newcomer | None) -> None:
@@ -183,6 +188,11 @@ def recover_log(
         mark = recovered.mark
         finish_installation(files, directory, backend, mark)
         stored_identity = backend.get(Bucket.META, IDENTITY)
+        if stored_identity is None and stored_newcomer(backend).digest:
+            raise BootRefused(
+                f"{directory.root} holds restored data, but the log in {path} belongs to the old cluster. "
+                "Move that log aside too."
+            )
         if stored_identity and not backend.applied[0] and (mark.index, mark.term) == _INITIAL_POSITION:
             # At this position the state is just the initial membership, which was stored before the log was created.
             backend.seal(*_INITIAL_POSITION)

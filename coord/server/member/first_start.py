@@ -90,7 +90,8 @@ class FirstStart:
         if self.own.digest and not self.own.alone and not config.may_found:
             raise BootRefused(
                 f"{config.directory} holds restored data, so this member must found a new cluster. "
-                "Start it once without --join and --initial-cluster-state=existing."
+                "Start it once without --join and --initial-cluster-state=existing. Any other member without --join "
+                "needs the same --initial-cluster as this one, or it founds an empty cluster."
             )
         store_newcomer(backend, self.own)
 

@@ -115,7 +115,7 @@ def _disagreement(address: str, other: Newcomer, founders: list[Newcomer]) -> st
 
 def _record(founders: list[Newcomer], now: float) -> Founding:
     digest = max(each.digest for each in founders)
-    # The clock makes the revision exceed every revision of the old cluster, even if one snapshot is restored twice.
+    # The clock makes the revision exceed those of the old cluster, even if an old snapshot is restored twice.
     revision = max(int(now * 1_000_000), *(each.min_revision for each in founders)) if digest else 0
     members = [each.member for each in founders]
     return Founding(token=founders[0].token, members=members, digest=digest, revision=revision)

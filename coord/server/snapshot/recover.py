@@ -71,7 +71,7 @@ def recover(config: ServerConfig, confirm: Callable[[Survivor], None], *, alone:
         kept = directory.root / f"member.before-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z"
         directory.member.rename(kept)
         if config.wal_dir:
-            for segment in wal_path.glob("*.wal"):
+            for segment in sorted(wal_path.glob("*.wal")):  # an interruption must not leave a log that lacks its end
                 shutil.move(segment, kept / "wal")
             files.sync_directory(wal_path)
         (staging / "member").rename(directory.member)

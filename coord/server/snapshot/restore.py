@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from coord.server.config.server_config import ServerConfig
-from coord.server.member.bootstrap import NEWCOMER, open_database, store_newcomer
+from coord.server.member.bootstrap import open_database, store_newcomer, stored_newcomer
 from coord.server.mvcc.records import main_revision
 from coord.server.peers.peer_pb2 import Newcomer
 from coord.server.snapshot.backup_file import COMPACTIONS, COPIED, BackupRefused, check_records, open_backup
@@ -65,7 +65,7 @@ def create_restored(
         BootRefused, OSError: If it is in use or cannot be written.
     """
     with open_database(config, files) as (directory, backend):
-        if backend.applied[0] or Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b"").digest:
+        if backend.applied[0] or stored_newcomer(backend).digest:
             raise _not_empty(config)
         files.remove_database(directory.incoming)  # left by an interrupted restore
         files.mkdir(directory.incoming)
