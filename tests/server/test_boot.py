@@ -21,7 +21,9 @@ from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
 from coord.server.local_member import Member
 from coord.server.member import commands
-from coord.server.member.bootstrap import BootRefused, check_consistency
+from coord.server.member.bootstrap import BootRefused, check_consistency, open_database
+from coord.server.member.environment import Environment
+from coord.server.member.first_start import FirstStart
 from coord.server.member.founding import Membership
 from coord.server.member.replica import Replica
 from coord.server.mvcc.records import record_key
@@ -255,6 +257,23 @@ def test_a_database_without_its_log_is_refused(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "data" / "member" / "wal")
         with pytest.raises(BootRefused, match="there is no log"):
             open_member(config(tmp_path), asyncio.get_running_loop())
+
+    run(check)
+
+
+def test_a_member_that_lost_its_log_does_not_reuse_its_id(tmp_path: Path) -> None:
+    settings = config(tmp_path)
+
+    def directory_id() -> int:
+        with open_database(settings, RealFiles()) as (_, backend):
+            return FirstStart(settings, Environment(), backend).own.member.ID
+
+    async def check() -> None:
+        before = directory_id()
+        membership = Membership(MemberIdentity(9, before), [MemberMessage(ID=before), MemberMessage(ID=1)])
+        await open_member(settings, asyncio.get_running_loop(), membership=membership).stop()
+        shutil.rmtree(tmp_path / "data" / "member" / "wal")
+        assert directory_id() != before
 
     run(check)
 

@@ -189,7 +189,7 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
         assert [each.status_code for each in probes] == [200, 503]
         assert second.peer_url in probes[1].text
         first.stop()
-        first.shell(restore)  # the directory holds only its ID
+        assert "must list this member" in first.shell(restore)  # the directory holds only its ID
 
         forgotten.start(wait=False).logs("no leader found yet")
         first.exits("belongs to the running cluster")

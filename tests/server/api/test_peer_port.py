@@ -306,6 +306,7 @@ def test_a_member_is_replaced_only_by_the_directory_at_its_recorded_url(tmp_path
                 await admit(request.SerializeToString())
             assert {each.args[0] for each in call.call_args_list} == set(lost.peerURLs)
             assert [each.ID for each in it.member.state.members.list()] == [6, it.id]
+            assert not it.member.state.members.is_catching_up(6), "it replaces a learner, so it must stay one"
 
     asyncio.run(check())
 

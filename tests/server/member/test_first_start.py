@@ -75,6 +75,17 @@ def test_a_server_that_was_called_does_not_found(tmp_path: Path) -> None:
     run(tmp_path, responses, check)
 
 
+def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> None:
+    added = [Member(ID=5, peerURLs=[A])]
+    responses = {B: MembersResponse(cluster_id=8, members=added), C: MembersResponse(cluster_id=9, members=added)}
+
+    async def check(start: FirstStart) -> None:
+        start.called_by(Introduction(3, 3, (C,)))
+        await waits(start, "different clusters")
+
+    run(tmp_path, responses, check)
+
+
 @pytest.mark.parametrize("evidence", [{"members": [Member(ID=5, name="a", peerURLs=[A])]}, {"seen": [5]}])
 def test_an_added_member_is_taken_over_only_if_it_has_never_started(tmp_path: Path, evidence: dict[str, Any]) -> None:
     added: dict[str, Any] = {"cluster_id": 9, "members": [Member(ID=5, peerURLs=[A])]}
