@@ -45,10 +45,11 @@ def test_requests() -> None:
 
     made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
     made.run()
-    # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two of each.
+    # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two writes
+    # and three reads, one of which finds out since when the schedule applies.
     # The other transactions are the keeper's checks of the leader's key.
     assert sum(each.writes for each in asked) == 2 * len(made.entered) + 2
-    assert len(reads) == 2 * len(made.entered) + 2
+    assert len(reads) == 2 * len(made.entered) + 3
 
 
 def test_one_fault_at_every_position_of_the_first_runs() -> None:
