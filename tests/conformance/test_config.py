@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import subprocess
 import threading
 from collections.abc import Callable
@@ -132,7 +131,7 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         client.put("coord/services/s/a", '{"address": "a:1", "ttl": 3600}')
         view.pick(timeout=PATIENCE)
         server.stop()
-        shutil.rmtree(server.data_dir)
+        server.lose_data()
         server.start()
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
         assert (config.current, view.pick().address) == (Settings(1, 2), "a:1")

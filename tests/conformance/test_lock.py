@@ -127,6 +127,6 @@ def test_a_lock_that_was_handed_over_blocks_its_first_waiter(
 ) -> None:
     token = client.lock("stock").acquire().detach(ttl=60)
     held = other.adopt(token).acquire() if adopted else None
-    assert client.lock("stock").acquire(timeout=0.1) is False
+    assert client.lock("stock").acquire(blocking=False) is False
     assert (held or other.adopt(token).acquire()).release()
-    assert client.lock("stock").contenders() == []
+    until(lambda: not client.lock("stock").contenders(), "all keys are deleted")
