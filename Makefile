@@ -12,7 +12,7 @@ help: ## list these targets
 demo: $(NOX) ## a short tour with real processes
 	@$(NOX) -s demo
 
-shop: $(NOX) ## an example application with the console
+shop: $(NOX) ## an example application with the console (INCIDENT=1 stages an incident first)
 	@$(NOX) -s shop
 
 test: $(NOX) ## lint, type checks and the tests that need only Python

@@ -19,19 +19,13 @@ POLL_SECONDS: Final = 0.25
 
 def show(status: ConfigStatus, *, as_json: bool) -> None:
     """Print the report of each process."""
-    states = [(each, _state(each, status.revision)) for each in status.processes]
+    states = [(each, each.state(status.revision)) for each in status.processes]
     if as_json:
         processes = [asdict(each) | {"state": state} for each, state in states]
         output.as_json({"revision": status.revision, "processes": processes})
         return
     rows = ((each.name, str(each.revision), state, _detail(each)) for each, state in states)
     output.table(("PROCESS", "REVISION", "STATE", "DETAIL"), rows)
-
-
-def _state(process: ProcessStatus, revision: int) -> str:
-    if process.revision >= revision and not process.rejected:
-        return "applied"
-    return "rejected" if process.rejected >= revision else "pending"
 
 
 def _detail(process: ProcessStatus) -> str:
@@ -51,7 +45,7 @@ def wait_until_applied(config: coord.Config, revision: int, timeout: float) -> b
         task = progress.add_task("", total=None)
         while True:
             processes = config.status().processes
-            states = [_state(each, revision) for each in processes]
+            states = [each.state(revision) for each in processes]
             progress.update(task, total=len(states), completed=states.count("applied"))
             if "pending" not in states or time.monotonic() >= deadline:
                 break
@@ -62,8 +56,8 @@ def wait_until_applied(config: coord.Config, revision: int, timeout: float) -> b
 
 
 def _outcome(processes: Sequence[ProcessStatus], revision: int) -> Iterator[str]:
-    rejecting = [each for each in processes if _state(each, revision) == "rejected"]
-    pending = [each.name for each in processes if _state(each, revision) == "pending"]
+    rejecting = [each for each in processes if each.state(revision) == "rejected"]
+    pending = [each.name for each in processes if each.state(revision) == "pending"]
     yield f"applied by {len(processes) - len(rejecting) - len(pending)} of {len(processes)} running processes"
     for error in sorted({each.error for each in rejecting}):
         yield f"rejected by {describe_processes([each.name for each in rejecting if each.error == error])}: {error}"

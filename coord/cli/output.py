@@ -84,9 +84,14 @@ def _cell(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float):
-        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(value)) if 0 < value < 2**33 else ""
+        return local_time(value)
     text = "" if value is None else str(value)
     return text if len(text) <= MAX_CELL else text[: MAX_CELL - 3] + "..."
+
+
+def local_time(timestamp: float) -> str:
+    """Format a Unix time; return an empty string if it is unknown or implausible."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp)) if 0 < timestamp < 2**33 else ""
 
 
 def printable(text: str) -> str:

@@ -78,6 +78,31 @@ def dead(options: Options, name: str) -> None:
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "reason", "value"))
 
 
+@app.command(example="coord queue show mail 48de621ff02a28d2-2-1")
+@_name_argument
+@click.argument("job_id", metavar="ID", help="Id of the job.")
+@click.pass_obj
+def show(options: Options, name: str, job_id: str) -> None:
+    """Show a job with its whole payload and its last failures. Exit status 1 if there is no such job."""
+    with _queue(options, name) as queue:
+        job = queue.job(job_id)
+    if job is None:
+        output.problem(f"coord queue: no such job: {job_id}; it may have been acknowledged or deleted")
+        sys.exit(1)
+    if options.json:
+        output.as_json(_row(job))
+        return
+    output.line(f"state: {job.state.value}")
+    output.line(f"attempts: {job.attempts}")
+    output.line(f"payload: {as_text(job.value)}")
+    for failure in job.failures:
+        worker = f"{failure.host} (pid {failure.pid})"
+        output.line("")
+        output.line(f"attempt {failure.attempt} failed at {output.local_time(failure.at)} on {worker}:")
+        for line in (failure.traceback or failure.error).splitlines():
+            output.line(f"  {line}")
+
+
 @app.command(example="coord queue retry mail --all")
 @_name_argument
 @click.argument("ids", nargs=-1, help="Ids of dead jobs.")

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from coord import Client, aio
 from coord.console.cache import ReadCache
+from coord.console.charts import Sample
 from coord.console.feed import Feed
 from coord.console.masking import clip
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied, Unsupported, UsageError
@@ -42,8 +43,8 @@ class Account:
         self.cache, self.feed = ReadCache(), Feed(self.client, user)
         self.status = ServerStatus(Header())
         self.ticks = 0
-        self.rates: deque[float] = deque(maxlen=SAMPLES)
-        self.depths: dict[str, deque[int]] = defaultdict(lambda: deque(maxlen=SAMPLES))
+        self.rates: deque[Sample] = deque(maxlen=SAMPLES)
+        self.depths: dict[str, deque[Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._error: CoordError | None = None
         self._tasks = [asyncio.create_task(self.feed.run()), asyncio.create_task(self._sample())]
 
@@ -86,7 +87,7 @@ class Account:
                 self._error = error
             await asyncio.sleep(SAMPLE_INTERVAL if self._error is None else 0.5)
             if self.ticks:  # the first interval includes the replayed events
-                self.rates.append((self.feed.total - total) / (time.monotonic() - started))
+                self.rates.append(Sample(time.time(), (self.feed.total - total) / (time.monotonic() - started)))
             self.ticks += 1
 
     async def _check_connection(self) -> None:
@@ -101,7 +102,8 @@ class Account:
             del self.depths[name]
         for name in names:
             with suppress(UsageError):  # not a valid queue name
-                self.depths[name].append((await self.client.queue(name).depth()).total)
+                depth = await self.client.queue(name).depth()
+                self.depths[name].append(Sample(time.time(), depth.total))
 
     async def close(self) -> None:
         """Stop watching and close the clients."""

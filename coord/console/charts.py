@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+import math
+import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from coord.console.formatting import who
 from coord.types import Contender, LockState
@@ -18,11 +21,36 @@ _MAX_LOCKS: Final = 12
 _MAX_CONTENDERS: Final = 4
 
 
-def line_points(values: Sequence[float]) -> str:
-    """Return the points of a line in a box of 100 by 30, with zero at the bottom."""
-    values = [*values, *values] if len(values) == 1 else values
-    top = max(values, default=0) or 1
-    return " ".join(f"{100 * i / (len(values) - 1):.1f},{29 - 27 * value / top:.1f}" for i, value in enumerate(values))
+class Sample(NamedTuple):
+    """A value that was measured at a Unix time."""
+
+    time: float
+    value: float
+
+
+@dataclass(frozen=True, slots=True)
+class LineChart:
+    """A line in a box of 100 by 30. The vertical axis goes from 0 to `top`, and the horizontal one spans `seconds`."""
+
+    points: str
+    top: int
+    seconds: int
+
+
+def line_chart(samples: Sequence[Sample]) -> LineChart:
+    """Lay out samples, oldest first, on axes that end in round numbers."""
+    now = time.time()
+    top = _round_up(max((each.value for each in samples), default=0))
+    age = now - samples[0].time if samples else 0
+    seconds = 30 if age <= 30 else max(120, 60 * math.ceil(age / 60))
+    points = [(100 - 100 * (now - each.time) / seconds, 30 - 30 * each.value / top) for each in samples]
+    return LineChart(" ".join(f"{x:.1f},{y:.1f}" for x, y in points), top, seconds)
+
+
+def _round_up(value: float) -> int:
+    """Return the first of 1, 2, 5, 10, 20 and so on that is at least `value`."""
+    steps: Iterable[int] = (digit * 10**exponent for exponent in itertools.count() for digit in (1, 2, 5))
+    return next(step for step in steps if step >= value)
 
 
 @dataclass(slots=True)

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, Literal
 from urllib.parse import unquote
 
 from coord._core.backend import Backend, Declared
@@ -63,6 +63,12 @@ class ProcessStatus:
     error: str
     kept: tuple[str, ...]
     schema: str
+
+    def state(self, revision: int) -> Literal["applied", "rejected", "pending"]:
+        """Return what the process has done with the change at `revision`, such as `ConfigStatus.revision`."""
+        if self.revision >= revision and not self.rejected:
+            return "applied"
+        return "rejected" if self.rejected >= revision else "pending"
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import shlex
 import threading
 from collections.abc import Iterator
@@ -84,6 +85,11 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     assert (code, "warning: queue mail: 1 dead job" in out) == (3, True)
     assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
     assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json")[1]
+    shown = cli("queue", "show", "mail", job.id)[1]
+    assert all(
+        text in shown for text in (r"payload: [/bold]\x1b[2J", f"(pid {os.getpid()})", 'raise ValueError("boom")')
+    )
+    assert cli("queue", "show", "mail", "other")[0] == 1
     assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
     assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
     cli("queue", "pause", "mail")

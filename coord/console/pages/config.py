@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -9,7 +10,7 @@ from coord.console.commands import Command
 from coord.console.formatting import to_bytes
 from coord.console.masking import MASK, clip, preview
 from coord.console.page import Action, Field, PageRequest, Prompt
-from coord.errors import ConfigConflict, ConfigInvalid, RevisionNotFound, UsageError
+from coord.errors import ConfigConflict, ConfigInvalid, PermissionDenied, RevisionNotFound, UsageError
 from coord.types import StoredConfig
 
 _MAX_FIELDS: Final = 10_000
@@ -31,8 +32,20 @@ async def config(page: PageRequest) -> dict[str, Any]:
         "stored": stored,
         "fields": page.paginate(sorted(item for item in stored.texts.items() if page.matches(item[0]))),
         "history": entries,
+        **await _processes(page),
         "diffs": [_diff(page, before.texts if before else {}, entry.texts) for entry, before in entries.items],
     }
+
+
+async def _processes(page: PageRequest) -> dict[str, Any]:
+    """List the processes that have the configuration open, those without its latest change first."""
+    try:
+        status = await page.client.config(page.text("name")).status()
+    except PermissionDenied:
+        return {"status": None}
+    processes = sorted(status.processes, key=lambda each: each.state(status.revision), reverse=True)
+    states = Counter(each.state(status.revision) for each in processes)
+    return {"status": status, "processes": page.paginate(processes, "processes", 10), "states": states}
 
 
 async def _stored(page: PageRequest) -> StoredConfig:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
+from coord.console.charts import Sample
 from coord.console.commands import Command
 from coord.console.formatting import plural
 from coord.console.masking import clip
 from coord.console.page import Action, PageRequest, Prompt
 from coord.errors import UsageError
-from coord.types import QueueDepth
+from coord.types import JobInfo, QueueDepth
 
 T = TypeVar("T")
 
@@ -40,20 +42,23 @@ async def _read_each(names: Sequence[str], read: Callable[[str], Awaitable[T]]) 
     return dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
 
 
-async def _state(page: PageRequest, name: str) -> tuple[QueueDepth, bool, list[int]]:
+async def _state(page: PageRequest, name: str) -> tuple[QueueDepth, bool, list[Sample]]:
     found = page.client.queue(name)
     depth = await found.depth()
-    return depth, await found.is_paused(), [*page.account.depths.get(name, ()), depth.total]
+    return depth, await found.is_paused(), [*page.account.depths.get(name, ()), Sample(time.time(), depth.total)]
 
 
 async def queue(page: PageRequest) -> dict[str, Any]:
-    """Show the depth of one queue, its jobs in progress and its dead jobs."""
+    """Show the depth of one queue, and its jobs in each state."""
     name, cache = page.text("name"), page.account.cache
     found, version = page.client.queue(name), page.account.feed.version(b"queues")
-    (depth, paused, depths), active, dead = await asyncio.gather(
+    ready_after, delayed_after = (page.raw(each).decode(errors="replace") or None for each in ("waiting", "delayed"))
+    (depth, paused, depths), active, dead, waiting, delayed = await asyncio.gather(
         _state(page, name),
         cache.get(("active", name), found.in_progress, version),
         cache.get(("dead", name), lambda: found.dead(timeout=60), version),
+        cache.get(("waiting", name, ready_after), lambda: found.waiting(limit=20, after=ready_after), version),
+        cache.get(("delayed", name, delayed_after), lambda: found.delayed(limit=20, after=delayed_after), version),
     )
     return {
         "depth": depth,
@@ -61,7 +66,20 @@ async def queue(page: PageRequest) -> dict[str, Any]:
         "depths": depths,
         "active": None if active is None else page.paginate(active, "active", 20),
         "dead": None if dead is None else page.paginate(dead[::-1], "dead", 20),
+        "waiting": waiting,
+        "delayed": delayed,
     }
+
+
+async def queue_job(page: PageRequest) -> dict[str, Any]:
+    """Show the payload and the failures of one job in a queue."""
+    name, job_id = page.text("name"), page.raw("id").decode(errors="replace")
+
+    async def read() -> list[JobInfo]:  # the cache uses None for "still loading"
+        found = await page.client.queue(name).job(job_id, timeout=60)
+        return [found] if found else []
+
+    return {"jobs": await page.account.cache.get(("job", name, job_id), read, page.account.feed.version(b"queues"))}
 
 
 async def job(page: PageRequest) -> dict[str, Any]:
@@ -125,7 +143,7 @@ async def _purge(page: PageRequest) -> str:
     return f"Deleted {plural(count, 'dead job' if dead else 'waiting job')} of {clip(page.text('name'))}"
 
 
-VIEWS = {"queues": queues, "queue": queue, "job": job}
+VIEWS = {"queues": queues, "queue": queue, "queue-job": queue_job, "job": job}
 ACTIONS = {
     "retry": Action(_confirm_retry, _retry),
     "purge": Action(_confirm_purge, _purge),

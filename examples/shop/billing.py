@@ -1,0 +1,33 @@
+"""A billing service for the staged incident. Its instances elect a leader, and take turns writing invoices."""
+
+import random
+import sys
+import threading
+import time
+
+from pydantic import BaseModel, Field
+
+import coord
+
+
+class Settings(BaseModel):
+    """Stricter than the settings of the web service."""
+
+    discount: int = Field(default=0, le=50)
+
+
+def lead() -> None:
+    """Wait to be elected, and stay the leader."""
+    with coord.election("billing-leader").lead(name) as leader:
+        leader.lost.wait()
+
+
+name, address = sys.argv[1:]
+coord.exit_on_sigterm()
+threading.current_thread().name = name  # shown next to the holder
+with coord.register("billing", address, id=name), coord.config("/shop/", Settings, author=name):
+    threading.Thread(target=lead, name=name, daemon=True).start()
+    while True:
+        with coord.lock("invoices"):
+            time.sleep(random.uniform(1, 2))
+        time.sleep(random.uniform(0.5, 2))

@@ -1,0 +1,65 @@
+"""The page of a job, the lists of a queue, and the processes of a configuration."""
+
+import html
+import os
+import re
+from collections.abc import Iterator
+
+import pytest
+
+import coord
+from tests.e2e.console.support import add_dead_job
+from tests.e2e.console.test_http import loaded, mounted
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def store(fresh_server) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server().endpoint) as client:
+        yield client
+
+
+def section(page: str, title: str) -> str:
+    return page.partition(f'aria-label="{title}"')[2].partition("</section>")[0]
+
+
+def follow(browser, page: str, label: str) -> str:
+    return loaded(browser, html.unescape(re.findall(f'href="/ops/([^"]*)"[^>]*>{label}<', page)[0]))
+
+
+def test_a_job_has_a_page_with_its_payload_and_failures(store):
+    add_dead_job(store, "mail", "x" * 5000 + "the end", "mailbox full")
+    (dead,) = store.queue("mail").dead()
+    with mounted(store) as browser:
+        page = follow(browser, loaded(browser, "queue?name=mail"), dead.id)
+        assert "the end" in section(page, "Payload")
+        for text in (f"pid {os.getpid()}", "ConnectionError", "mailbox full", "in add_dead_job"):
+            assert text in section(page, "Failures")
+        store.queue("mail").discard(dead.id)
+        until(lambda: "not in the queue" in loaded(browser, f"queue-job?name=mail&id={dead.id}"), "the job is gone")
+
+
+def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
+    waiting = [store.queue("mail").put("soon") for _ in range(21)]
+    delayed = store.queue("mail").put("later", delay="1h")
+    with mounted(store) as browser:
+        first = loaded(browser, "queue?name=mail")
+        second = follow(browser, first, "Next page")
+    assert re.findall(r'id=([\w-]+)"', section(first, "Waiting") + section(second, "Waiting")) == waiting
+    assert re.findall(r'id=([\w-]+)"', section(first, "Delayed")) == [delayed]
+
+
+def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
+    def states() -> list[tuple[str, str]]:
+        processes = section(loaded(browser, "config?name=/app/"), "Processes")
+        return re.findall(r"<b>(\w+)</b>.*?>(applied|rejected|pending)<", processes, re.DOTALL)
+
+    with (
+        store.config("/app/", defaults={"workers": "one"}, author="lenient"),
+        store.config("/app/", defaults={"workers": 1}, author="strict"),
+        mounted(store) as browser,
+    ):
+        store.put("/app/workers", "eight")
+        until(lambda: states() == [("strict", "rejected"), ("lenient", "applied")], "both processes have reported")
