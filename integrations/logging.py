@@ -7,13 +7,13 @@ after this module was imported.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import MutableMapping
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
 import coord
+from coord._core import fork
 from coord.events import Acquired, AnyEvent, Lost, Released
 
 _Ownership = tuple[int, str, str, int]  # pid (a forked child holds nothing), kind, name and fencing token
@@ -27,7 +27,7 @@ _acquired: Final[ContextVar[tuple[_Ownership, ...]]] = ContextVar("coord_acquire
 
 def held() -> dict[str, int]:
     """Return the fencing tokens of the locks that the calling thread or task holds, by name."""
-    return {name: fence for _, kind, name, fence in _acquired.get() if (os.getpid(), kind, name, fence) in _held}
+    return {name: fence for _, kind, name, fence in _acquired.get() if (fork.generation(), kind, name, fence) in _held}
 
 
 class HeldFilter(logging.Filter):
@@ -48,12 +48,12 @@ def add_held(logger: object, method_name: str, event_dict: MutableMapping[str, A
 
 def _follow(event: AnyEvent) -> None:
     if isinstance(event, Acquired):
-        ownership = (os.getpid(), event.kind, event.name, event.fence)
+        ownership = (fork.generation(), event.kind, event.name, event.fence)
         _held.append(ownership)
         _acquired.set((*(each for each in _acquired.get() if each in _held), ownership))
     elif isinstance(event, Released | Lost):
         with suppress(ValueError):  # acquired by the parent process
-            _held.remove((os.getpid(), event.kind, event.name, event.fence))
+            _held.remove((fork.generation(), event.kind, event.name, event.fence))
 
 
 coord.add_listener(_follow)

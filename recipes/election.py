@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protoc
 
 from coord._core import events
 from coord._core.backend import Backend, Session, Ticket, Watching, WatchTarget
+from coord._core.backoff import exponential_delay, jittered
 from coord._core.callables import async_call, async_check_callback, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
@@ -43,7 +44,6 @@ from coord.errors import (
     WaitTimeout,
 )
 from coord.ops import Delete, Get, Order, Target, Txn
-from coord.recipes._base.backoff import exponential_delay
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.fencing import owns
@@ -556,6 +556,7 @@ class Candidacy(WaitQueue, Generic[L]):
 
 # --- The election
 
+FIRST_RESTART_SECONDS: Final = 1.0
 MAX_RESTART_SECONDS: Final = 60.0
 """The longest delay after a `leader_only` function has failed. If it ran for longer, the backoff starts over."""
 
@@ -888,6 +889,10 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                     if not restart or (lost and isinstance(error, ClosedError)):
                         raise
                     failures = 1 if backend.now() - elected_at > MAX_RESTART_SECONDS else failures + 1
-                    delay = exponential_delay(failures, MAX_RESTART_SECONDS)
+                    delay = _restart_delay(failures)
                     logger.exception("the leader of %r failed and will campaign again in %.1f s", self.name, delay)
             await run_async(backend.sleep(until=max(backend.now() + delay, grace_period_end(backend, self._ttl))))
+
+
+def _restart_delay(failures: int) -> float:
+    return jittered(exponential_delay(failures, FIRST_RESTART_SECONDS, MAX_RESTART_SECONDS))

@@ -18,6 +18,7 @@ from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from coord import ops
 from coord._core.backend import Backend
+from coord._core.backoff import exponential_delay
 from coord._core.callables import async_call, async_check_function
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
@@ -227,7 +228,7 @@ class TransactionRunner(Generic[Result]):
 
     async def _pause(self, number: int, deadline: float | None) -> bool:
         """Back off after a conflict. Return False if there is no time left."""
-        until = self.backend.now() + self.chance() * min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** (number - 1))
+        until = self.backend.now() + self.chance() * exponential_delay(number, FIRST_PAUSE, LONGEST_PAUSE)
         if deadline is not None and until >= deadline:
             return False
         await self.backend.sleep(until=until)

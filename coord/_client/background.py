@@ -64,7 +64,7 @@ class _Task(ABC):
         self.error: BaseException | None = None
         self._backend = backend
         self._stop = OneShotEvent()
-        self._generation = fork.generation
+        self._generation = fork.generation()
 
     def __repr__(self) -> str:
         state = "running" if self.running else "ended" if self.error is None else f"failed: {self.error!r}"
@@ -97,7 +97,7 @@ class _Task(ABC):
             logger.error("the background task %r failed", self.name, exc_info=error)
 
     def _check_result(self) -> None:
-        if self._generation != fork.generation:
+        if self._generation != fork.generation():
             raise ForkedError("the background task runs in the parent process")
         if self.running:
             raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
@@ -188,7 +188,7 @@ class BackgroundTask(_Task):
             ForkedError: If it runs in the parent process.
             BaseException: The exception the task failed with.
         """
-        if self._generation == fork.generation:
+        if self._generation == fork.generation():
             self._join(timeout_seconds(timeout, None))
         self._check_result()
 
@@ -268,7 +268,7 @@ class AsyncBackgroundTask(_Task, Checked):
     @property
     def running(self) -> bool:
         """Whether the task is running."""
-        return self._generation == fork.generation and not self._task.done()
+        return self._generation == fork.generation() and not self._task.done()
 
     def end(self) -> None:
         """Cancel the task without waiting."""

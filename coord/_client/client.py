@@ -442,8 +442,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             ForkedError: If the embedded server runs in the parent process.
         """
-        if self._place.embedded is not None:
-            self._place.check_process()
+        self._place.check_process()
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from coord._client import address
 from coord._client.local_server import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
+from coord._core import fork
 from coord.errors import ForkedError, UsageError
 
 if TYPE_CHECKING:
@@ -37,14 +38,14 @@ class ServerAddress:
         url: One or more URLs.
         local: The local server, which is restarted whenever it is unreachable. None for other addresses.
         embedded: A server in this process, which the client stops when it is closed; None for other addresses.
-        pid: The process that started the embedded server.
+        generation: The process that started the embedded server; see `coord._core.fork`.
         use_variables: Whether etcdctl's credential and TLS variables apply to this server.
     """
 
     url: str | Sequence[str]
     local: LocalServer | None = None
     embedded: EmbeddedServer | None = None
-    pid: int = 0
+    generation: int = 0
     use_variables: bool = False
 
     def revive(self, left: float | None) -> None:
@@ -63,7 +64,8 @@ class ServerAddress:
         Raises:
             ForkedError: If the server is embedded in the parent process.
         """
-        if self.embedded is not None and self.pid != os.getpid():
+        generation = fork.generation()  # always called, so that a child is reset before it uses the client
+        if self.embedded is not None and self.generation != generation:
             raise ForkedError(
                 "the embedded server runs only in the parent process; start workers before the client is created, or "
                 "use the start method 'spawn' of multiprocessing"
@@ -143,4 +145,4 @@ def _embed(path: str | None) -> ServerAddress:
     from coord.server.run.embedded import EmbeddedServer
 
     server = EmbeddedServer(path)
-    return ServerAddress(server.start(), embedded=server, pid=os.getpid())
+    return ServerAddress(server.start(), embedded=server, generation=fork.generation())

@@ -1,4 +1,4 @@
-"""The library's only fork hook. It resets the state that a child inherits.
+"""The library's only fork detection. It resets the state that a child inherits.
 
 A child inherits its parent's sockets and locks, but not its threads. Objects that own such resources either register
 here, or record the `generation` in which they were created and reset themselves when it has changed.
@@ -25,8 +25,9 @@ from coord._system import processes
 if TYPE_CHECKING:
     import socket
 
-generation = 0
-"""Number of forks between the original process and this one."""
+_generation = 0
+_pid = os.getpid()  # the process that `_generation` describes
+_late_reset_locks: Final[dict[int, threading.RLock]] = {}  # by pid, since an inherited lock may be held forever
 
 reset_lock = threading.RLock()
 """Held while a child lazily resets an inherited object. Reentrant, because a signal handler may do so too."""
@@ -46,7 +47,19 @@ _objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _callbacks: Final[list[Callable[[], object]]] = []
 _resolving_threads: Final[set[int]] = set()
+_resetting_late = False
 _forking_thread = 0  # 0 unless a fork is in progress
+
+
+def generation() -> int:
+    """Return the number of forks between the original process and this one.
+
+    A C program that embeds Python, such as uWSGI, may fork without running Python's hooks. The first call in such a
+    child performs the reset.
+    """
+    if os.getpid() != _pid or _resetting_late:
+        _reset_late()
+    return _generation
 
 
 def reset_in_child(inherited: Inherited) -> None:
@@ -94,8 +107,9 @@ def _after_fork_in_parent() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global generation, reset_lock, _forking_thread
-    generation += 1
+    global _generation, _pid, reset_lock, _forking_thread
+    _generation += 1
+    _pid = os.getpid()
     reset_lock = threading.RLock()
     _forking_thread = 0
     _resolving_threads.clear()
@@ -106,6 +120,18 @@ def _after_fork_in_child() -> None:
         inherited.after_fork()
     for callback in _callbacks:
         callback()
+
+
+def _reset_late() -> None:
+    """Reset a child that may already have several threads. The others wait until the first has finished."""
+    global _resetting_late
+    with _late_reset_locks.setdefault(os.getpid(), threading.RLock()):
+        if os.getpid() != _pid:
+            _resetting_late = True
+            try:
+                _after_fork_in_child()
+            finally:
+                _resetting_late = False
 
 
 processes.at_fork(_before_fork, _after_fork_in_parent, _after_fork_in_child)

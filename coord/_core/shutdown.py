@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import atexit
 import enum
-import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Final
+
+from coord._core import fork
 
 
 class ExitStage(enum.IntEnum):
@@ -22,7 +23,7 @@ class ExitStage(enum.IntEnum):
 
 
 _handlers: Final[dict[Callable[[], object], ExitStage]] = {}
-_hooked_worker = 0  # pid of the multiprocessing worker in which the finalizer is registered
+_hooked_worker = -1  # fork generation of the multiprocessing worker in which the finalizer is registered
 
 
 def at_exit(stage: ExitStage, handler: Callable[[], object]) -> None:
@@ -52,12 +53,12 @@ def hook_worker_exit() -> None:
     """Make sure that `shutdown` also runs in a multiprocessing worker, which skips `atexit` handlers."""
     global _hooked_worker
     util = sys.modules.get("multiprocessing.util")
-    if util is None or _hooked_worker == os.getpid():
+    if util is None or _hooked_worker == fork.generation():
         return
     # billiard, Celery's fork of multiprocessing, runs the same finalizers.
     modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
     if any(module.current_process()._parent_pid is not None for module in modules):
-        _hooked_worker = os.getpid()
+        _hooked_worker = fork.generation()
         util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
+from coord._core import fork
 from coord._system.processes import signal_main_thread
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
@@ -61,7 +61,7 @@ class BeforeSigterm:
 
     def __init__(self, begin: Callable[[], object]) -> None:
         self._begin = begin
-        self._process = os.getpid()
+        self._generation = fork.generation()
         self._begun = self._done = False
         self._handler: Any = None
 
@@ -85,7 +85,7 @@ class BeforeSigterm:
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         # A forked child inherits the handler, but not the work.
-        if not self._begun and not self._done and os.getpid() == self._process:
+        if not self._begun and not self._done and fork.generation() == self._generation:
             self._begun = True
             self._begin()
         elif callable(self._handler):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import as_text
@@ -130,7 +130,7 @@ class PerBackend(Generic[T]):
         self._made: tuple[Backend, int, T] | None = None
 
     def __call__(self) -> T:
-        backend, process, made = self._client._backend, os.getpid(), self._made
+        backend, process, made = self._client._backend, fork.generation(), self._made
         if made is None or made[0] is not backend or made[1] != process:
             made = self._made = (backend, process, self._make(backend))
         return made[2]

@@ -7,7 +7,6 @@ the client writes the key again with a new lease. The key is deleted when the ob
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 import warnings
@@ -15,6 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Declared
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
@@ -71,7 +71,7 @@ class EphemeralBase(Checked, Generic[V]):
         self._value = value
         self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
-        self._pid: int | None = None  # the process that opened it
+        self._generation: int | None = None  # the process that opened it
         self._closed = False
         self._scoped = False  # the key is deleted when this object is garbage-collected
         self._lock = threading.Lock()
@@ -79,7 +79,7 @@ class EphemeralBase(Checked, Generic[V]):
         self._warning = warn_if_never_opened(self, self._label)
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self._pid is None else "open"
+        state = "closed" if self._closed else "not open" if self._generation is None else "open"
         return f"<{type(self).__name__} {as_text(self._value.key)!r} {state}>"
 
     @property
@@ -98,9 +98,9 @@ class EphemeralBase(Checked, Generic[V]):
     def _start(self, *, scoped: bool) -> None:
         """Start writing the key, without waiting for the server."""
         with self._lock:
-            if self._pid is None and not self._closed:
+            if self._generation is None and not self._closed:
                 self._warning.detach()
-                self._pid, self._scoped = os.getpid(), scoped
+                self._generation, self._scoped = fork.generation(), scoped
                 self._store(self._value)
 
     async def _wait_stored(self, timeout: Timeout) -> None:
@@ -146,11 +146,11 @@ class EphemeralBase(Checked, Generic[V]):
         self._value = value
 
     def _check_open(self) -> None:
-        if self._pid not in (None, os.getpid()):
+        if self._generation not in (None, fork.generation()):
             raise ForkedError(f"{self._label} belongs to the parent process")
         if self._closed:
             raise ClosedError(f"{self._label} is closed")
-        if self._pid is None:
+        if self._generation is None:
             raise UsageError(f"{self._label} is not open; use 'with' or call open() first")
 
     async def _delete(self) -> None:

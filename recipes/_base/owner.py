@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from coord._core import fork
 from coord._core.keys import as_text
 from coord.recipes._base.records import PARSE_ERRORS, encode_json
 
@@ -52,10 +53,10 @@ _prefixes: WeakKeyDictionary[object, tuple[int, str]] = WeakKeyDictionary()
 
 def describe_caller(client: object, task: str | None = None) -> bytes:
     """Return the value to store for the calling thread or task, or for the owner named `task`."""
-    pid, prefix = _prefixes.get(client, (0, ""))
-    if pid != os.getpid():  # cached, because it is needed for every acquisition
+    generation, prefix = _prefixes.get(client, (-1, ""))
+    if generation != fork.generation():  # cached, because it is needed for every acquisition
         fields = {"host": socket.gethostname(), "pid": os.getpid(), "client": secrets.token_hex(4)}
-        _, prefix = _prefixes[client] = os.getpid(), json.dumps(fields, separators=(",", ":")).removesuffix("}")
+        _, prefix = _prefixes[client] = fork.generation(), json.dumps(fields, separators=(",", ":")).removesuffix("}")
     if task is None:
         # Without a running loop, current_task() raises, which is slow.
         running = None if asyncio._get_running_loop() is None else asyncio.current_task()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.backoff import exponential_delay
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.model import KeyValue, RangeResult, TxnResult, WatchEvent
 from coord.errors import (
@@ -243,5 +244,5 @@ async def back_off(backend: Backend, conflicts: int, salt: bytes, session: Sessi
     """Sleep after repeated transaction conflicts. The jitter derived from `salt` lets one of many callers succeed."""
     if conflicts > 1:
         jitter = zlib.crc32(salt + b"%d" % conflicts) / 2**32
-        delay = jitter * min(MAX_BACKOFF_SECONDS, 0.001 * 2**conflicts)
+        delay = jitter * exponential_delay(conflicts, 0.002, MAX_BACKOFF_SECONDS)
         await backend.sleep(until=backend.now() + delay, session=session)

@@ -6,7 +6,6 @@ Reading a view makes no request. Each state is an immutable snapshot that is rep
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import weakref
 from abc import abstractmethod
@@ -14,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
@@ -46,7 +46,7 @@ class FollowTask(Generic[M]):
         self.follower = follower
         self._listeners = Listeners()
         self.notify = self._listeners.notify
-        self._pid = os.getpid()
+        self._generation = fork.generation()
         self.closed = False
         self.failure: Exception | None = None
 
@@ -101,7 +101,7 @@ class FollowTask(Generic[M]):
     @property
     def inherited(self) -> bool:
         """True in a forked child of the process that opened the view."""
-        return os.getpid() != self._pid
+        return fork.generation() != self._generation
 
     @contextmanager
     def waking(self, mailbox: B) -> Iterator[B]:
@@ -257,7 +257,7 @@ class LiveViewBase(Checked, Generic[M]):
 def reopen_after_fork(view: Any) -> None:
     """Reopen a view that a forked child has inherited, unless another thread already has."""
     # Use one lock per process, because an inherited one may be held by a thread that no longer exists.
-    with view._reopen_locks.setdefault(os.getpid(), threading.RLock()):
+    with view._reopen_locks.setdefault(fork.generation(), threading.RLock()):
         if view._following is not None and view._following.inherited:
             view.open()
 

@@ -19,7 +19,6 @@ from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, HistoryLost, LeadershipLost, NotOwner, UsageError
-from coord.recipes._base.backoff import exponential_delay
 from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
@@ -43,6 +42,7 @@ from coord.recipes.election import (
     RoleTransition,
     S,
     _LeaderOnlyMethod,
+    _restart_delay,
     as_leader,
     logger,
     parse_candidates,
@@ -366,6 +366,6 @@ class Election(Contended[Leadership]):
                     if not restart or (lost and isinstance(error, ClosedError)):
                         raise
                     failures = 1 if backend.now() - elected_at > MAX_RESTART_SECONDS else failures + 1
-                    delay = exponential_delay(failures, MAX_RESTART_SECONDS)
+                    delay = _restart_delay(failures)
                     logger.exception("the leader of %r failed and will campaign again in %.1f s", self.name, delay)
             run_blocking(backend.sleep(until=max(backend.now() + delay, grace_period_end(backend, self._ttl))))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 
 from coord._core.backend import Backend
+from coord._core.backoff import exponential_delay
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid, ConfigLost
 from coord.recipes._base.mirror import DiffMirror
@@ -244,9 +245,8 @@ class PendingChange(Generic[T]):
 
     def failed(self, error: BaseException, now: float) -> None:
         """Record that the callback raised `error`. A recurring error is logged only once."""
-        pause = min(FIRST_RETRY_SECONDS * 2 ** min(self._failures, 10), LAST_RETRY_SECONDS)
         self._failures += 1
-        self._retry_at = now + pause
+        self._retry_at = now + exponential_delay(self._failures, FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS)
         if self._logged != repr(error):
             self._logged = repr(error)
             logger.error("%s: on_change failed and will be retried until it succeeds", self._label, exc_info=error)

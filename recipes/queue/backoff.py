@@ -6,14 +6,15 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from coord._core.backoff import exponential_delay, jittered
 from coord._core.durations import Duration, seconds
-from coord.recipes._base.backoff import exponential_delay
 
 if TYPE_CHECKING:
     from tenacity import RetryCallState
 
 logger = logging.getLogger("coord.queue")
 
+FIRST_DELAY_SECONDS: Final = 1.0
 MAX_DELAY_SECONDS: Final = 3600.0
 
 
@@ -36,7 +37,7 @@ class Backoff:
                 logger.exception("the backoff strategy %r failed; using the default delay", self._option)
         elif self._option is not None:
             return self._option
-        return exponential_delay(attempts, MAX_DELAY_SECONDS)
+        return jittered(exponential_delay(attempts, FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS))
 
 
 def _retry_state(attempts: int, error: BaseException | None) -> RetryCallState:

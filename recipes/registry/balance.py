@@ -14,6 +14,7 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Final, Literal, get_args
 
+from coord._core.backoff import exponential_delay
 from coord.errors import NoInstances, UsageError
 from coord.recipes._base.names import check_text
 from coord.recipes._base.snapshot import RangeSnapshot
@@ -138,7 +139,7 @@ class Ejections:
         if known is not None and now < known.until:
             return
         count = 1 if known is None else known.count + 1
-        length = min(self._first * 2 ** min(count - 1, 32), self._longest)
+        length = exponential_delay(count, self._first, self._longest)
         # The count resets if no call fails for twice the ejection's duration after it ends.
         self._ejections[key] = _Ejection(count, now + length, now + 3 * length)
 

@@ -106,7 +106,7 @@ class GunicornMaster:
     """
 
     def __init__(self) -> None:
-        self._worker = os.getpid()
+        self._generation = fork.generation()
         self._sockets: set[str] = set()
         if "gunicorn.arbiter" in sys.modules:
             self._sockets = {each.identity for each in listening.listeners()} & listening.identities(os.getppid())
@@ -114,7 +114,7 @@ class GunicornMaster:
     @property
     def listening(self) -> bool:
         """Return whether this process is a gunicorn worker whose master still has the port open."""
-        if not self._sockets or os.getpid() != self._worker:
+        if not self._sockets or fork.generation() != self._generation:
             return False
         return self._sockets <= listening.identities(os.getppid())
 

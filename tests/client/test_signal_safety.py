@@ -187,10 +187,10 @@ def test_a_login_during_another(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_first_call_during_a_childs_first_call() -> None:
     for interrupt in everywhere(connections):
         connection = Connection(Settings((A,)))
-        connection.core.generation = fork.generation - 1
+        connection.core.generation = fork.generation() - 1
 
         def first(connection: Connection = connection) -> None:
-            if connection.core.generation != fork.generation:
+            if connection.core.generation != fork.generation():
                 connection._check_owner()
             connection._pool(A)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 
 import pytest
@@ -41,15 +42,18 @@ def test_what_a_loop_leaves_behind_goes_with_the_next(server: ServerProcess, mon
 def test_a_guard_keeps_what_its_loop_leaves_behind(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
 
-    async def take() -> AsyncGuard:
-        return await coord.aio.lock("default/kept", timeout=20).acquire()
+    async def take() -> tuple[coord.AsyncClient, AsyncGuard]:
+        return coord.aio.default_client(), await coord.aio.lock("default/kept", timeout=20).acquire()
 
     async def look() -> bool:
         async with coord.aio.default_client() as client:
             return bool((await client.range("default/kept/", prefix=True)).items)
 
-    held = asyncio.run(take())
+    owner, held = asyncio.run(take())
     assert asyncio.run(look())
     held.check()
     del held
-    until(lambda: not asyncio.run(look()), "the lock is given back")
+    gc.collect()
+    assert asyncio.run(look()), "a lock stays held without a reference to its guard"
+    asyncio.run(owner.close())
+    until(lambda: not asyncio.run(look()), "closing the client releases the lock")

@@ -90,7 +90,7 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
         found.extend(connection._pools.values())
 
     monkeypatch.setattr(Core, "reset", watched)
-    monkeypatch.setattr(fork, "generation", fork.generation + 1)
+    monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     connection.close()
     assert found == []
     assert parents.closed

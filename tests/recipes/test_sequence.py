@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 
 import pytest
 
+from coord._core import fork
 from coord.recipes._blocking.sequence import IdSequence
 from coord.recipes.sequence import AsyncIdSequence
 from tests.support.direct_backend import Place
@@ -46,7 +46,7 @@ def test_a_forked_child_reserves_its_own_block(monkeypatch: pytest.MonkeyPatch) 
     place = Place()
     parent = IdSequence(place.client(), "orders", block=10)
     assert parent.next() == 1
-    monkeypatch.setattr(os, "getpid", lambda: -1)
+    monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     assert parent.next() == 11
 
 

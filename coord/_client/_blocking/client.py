@@ -372,8 +372,7 @@ class Client(ClientBase, Recipes):
         Raises:
             ForkedError: If the embedded server runs in the parent process.
         """
-        if self._place.embedded is not None:
-            self._place.check_process()
+        self._place.check_process()
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:

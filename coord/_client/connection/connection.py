@@ -81,7 +81,7 @@ class _AsyncOwner:
             return
         if self._loop is not None:
             raise UsageError("this client is bound to another event loop; create one client for each asyncio.run()")
-        if self.core.generation != fork.generation:  # created by the parent process and never used there
+        if self.core.generation != fork.generation():  # created by the parent process and never used there
             self.core.reset()
         self._loop = loop
 
@@ -99,10 +99,10 @@ class _Owner(ABC):
         """Discard all pools and locks."""
 
     def _check_owner(self) -> None:
-        if self.core.generation == fork.generation:
+        if self.core.generation == fork.generation():
             return
         with fork.reset_lock:
-            if self.core.generation == fork.generation:
+            if self.core.generation == fork.generation():
                 return  # another thread got there first
             for pool in tuple(self._pools.values()):
                 pool.close()
@@ -168,8 +168,9 @@ class AsyncConnection(_AsyncOwner):
                 # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 return call.read(await self._attempt(attempts))
             except Broken as failure:
-                await self._before_retry(attempts, failure)
-            return call.read(await self._retry(attempts))
+                self.core.failed(attempts, failure)
+                first = failure
+            return call.read(await self._retry(attempts, first))
         except BaseException as raised:
             error = raised
             raise
@@ -257,30 +258,48 @@ class AsyncConnection(_AsyncOwner):
         core.answered(attempts, response)
         return response
 
-    async def _retry(self, attempts: Attempts) -> Any:
-        """Repeat `_attempt` until it returns a response or `_before_retry` gives up."""
-        import tenacity  # deferred: it imports Tornado if that is installed
-
-        async def wait(state: Any) -> None:
-            await self._before_retry(attempts, state.outcome.exception())
-
-        retrying = tenacity.AsyncRetrying(retry=tenacity.retry_if_exception_type(Broken), before_sleep=wait)
-        return await retrying(self._attempt, attempts)
-
-    async def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
-        """Wait until the next attempt is due, and choose its endpoint.
+    async def _retry(self, attempts: Attempts, first: Broken) -> Any:
+        """Repeat a call whose first attempt failed, until it gets a response.
 
         Raises:
-            CoordError: If the call has failed.
+            CoordError: If a failure is not retryable, or the deadline has passed.
         """
-        delay = self.core.failed(attempts, failure)
+        import tenacity  # deferred: it imports Tornado if that is installed
+
+        failures = [first]  # tenacity starts with it, so that its policy applies to the first retry too
+
+        async def attempt() -> Any:
+            if failures:
+                raise failures.pop()
+            if not attempts.pinned:
+                attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
+            try:
+                return await self._attempt(attempts)
+            except Broken as failure:
+                self.core.failed(attempts, failure)
+                raise
+
+        async def before_sleep(state: Any) -> None:
+            await self._before_retry(attempts, state.outcome.exception())
+
+        def give_up(state: Any) -> None:
+            attempts.give_up(state.outcome.exception(), now())
+
+        return await tenacity.AsyncRetrying(
+            retry=tenacity.retry_if_exception_type(Broken),
+            stop=lambda _: attempts.is_expired(now()),
+            wait=lambda _: attempts.delay(now()),
+            before_sleep=before_sleep,
+            sleep=self._pause,
+            retry_error_callback=give_up,
+        )(attempt)
+
+    async def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+        """Report the retry, and start the local server if it is unreachable."""
         if events.listeners:
             events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
         if not (failure.sent and status.row(failure.status).reached):
             await self.revive(attempts.deadline)
-        await self._pause(delay)
-        if not attempts.pinned:
-            attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
 
     def _pool(self, endpoint: Endpoint) -> AsyncPool:
         pool = self._pools.get(endpoint) or self._pools.setdefault(

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from coord._client.address import Endpoint
+from coord._core.backoff import exponential_delay
 
 REST_FIRST: Final = 0.5
 """Seconds to avoid an endpoint after its first failure, roughly the time a member takes to restart."""
@@ -83,7 +84,7 @@ class Endpoints:
             # Many calls fail together when a connection breaks. They count as one failure.
             if rest is not None and rest.until <= now:
                 rest.failures += 1
-                seconds = min(REST_LIMIT, REST_FIRST * 2.0 ** min(rest.failures - 1, 10))
+                seconds = exponential_delay(rest.failures, REST_FIRST, REST_LIMIT)
                 rest.until = now + seconds * (0.5 + self._rng.random() / 2)
             if self.current == endpoint:
                 self.current = None

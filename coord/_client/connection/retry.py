@@ -7,7 +7,6 @@ Reads are retried until the deadline. A write is retried only if it definitely w
 from __future__ import annotations
 
 import math
-import random
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
@@ -15,6 +14,7 @@ from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection.history import Mark
 from coord._client.http2.exchange import Broken
+from coord._core.backoff import exponential_delay, jittered
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._wire import status as wire_status
 from coord.errors import RequestRefused
@@ -24,8 +24,6 @@ DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts; bounds the time to
 ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds per attempt while there are other endpoints to try
 TIME_LEFT_MINIMUM: Final = 0.02  # do not start an attempt with fewer seconds left
 MAX_LOGINS: Final = 2  # per call; a concurrent user change can immediately invalidate the first new token
-
-_JITTER: Final = random.SystemRandom()  # unaffected by forks and by the application's seed
 
 
 def limits(timeout: Timeout, default: float | None, now: float) -> tuple[float | None, bool]:
@@ -58,7 +56,8 @@ class Attempts:
         count: Number of failed attempts.
         unanswered: Number of failed attempts that may have been applied.
         logins: Number of attempts rejected because of an invalid token.
-        delay: The last pause between two rounds of attempts, without jitter.
+        rounds: Number of times that every usable endpoint has failed.
+        pauses_next: Whether the last failure ended a round.
         avoid: Endpoints that failed in this round and should be tried last.
         earlier: The attempts of a read that are still open on silent or slow members.
     """
@@ -74,12 +73,13 @@ class Attempts:
     count: int = 0
     unanswered: int = 0
     logins: int = 0
-    delay: float = 0.0
+    rounds: int = 0
+    pauses_next: bool = False
     avoid: frozenset[Endpoint] = frozenset()
     earlier: tuple[Any, ...] = ()
 
-    def failed(self, failure: Broken, now: float, *, fresh: bool, can_login: bool) -> float:
-        """Return the seconds to wait before the next attempt.
+    def failed(self, failure: Broken, now: float, *, fresh: bool, can_login: bool) -> None:
+        """Record a failed attempt.
 
         Args:
             failure: The failed attempt.
@@ -88,24 +88,34 @@ class Attempts:
             can_login: Whether credentials are available.
 
         Raises:
-            CoordError: If the call is not retried.
+            CoordError: If the failure is not retryable.
         """
         self.count += 1
         row = wire_status.row(failure.status)
         self.unanswered += failure.sent and row.open
         if row.login and can_login and self.logins < MAX_LOGINS:
             self.logins += 1
+            self.pauses_next = False
+        elif self.is_unknown(failure) or self.once or not (row.again or (row.leave and fresh)):
+            self.give_up(failure, now)
+        elif row.leave and fresh:
+            self.avoid |= {self.endpoint}
+            self.pauses_next = False
+        else:
+            self.avoid = frozenset()  # all endpoints were tried: start again
+            self.rounds += 1
+            self.pauses_next = True
+
+    def is_expired(self, now: float) -> bool:
+        """Return whether too little time is left for another attempt."""
+        return self.deadline is not None and self.deadline - now < TIME_LEFT_MINIMUM
+
+    def delay(self, now: float) -> float:
+        """Return the seconds to wait before the next attempt. It gets at least half of the remaining time."""
+        if not self.pauses_next:
             return 0.0
         left = math.inf if self.deadline is None else self.deadline - now
-        promising = row.again or (row.leave and fresh)
-        if self.is_unknown(failure) or self.once or not promising or left < TIME_LEFT_MINIMUM:
-            self.give_up(failure, now)
-        if row.leave and fresh:
-            self.avoid |= {self.endpoint}
-            return 0.0
-        self.avoid = frozenset()  # all endpoints were tried: start again
-        self.delay = min(DELAY_LIMIT, self.delay * 2 or DELAY_FIRST)
-        return min(self.delay * _JITTER.uniform(0.5, 1.5), left / 2)
+        return min(jittered(exponential_delay(self.rounds, DELAY_FIRST, DELAY_LIMIT)), left / 2)
 
     def is_unknown(self, failure: Broken) -> bool:
         """Return whether this is a write that may have been applied despite the failure."""

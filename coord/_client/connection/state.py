@@ -52,7 +52,7 @@ class Core:
         """Reset the state. A forked child must do so, since another thread of the parent may have held a lock."""
         self.login = Login(self.settings.user, self.settings.password)
         self.endpoints = Endpoints(self.settings.endpoints, random.Random())
-        self.generation = fork.generation  # set last: this publishes the state to other threads
+        self.generation = fork.generation()  # set last: this publishes the state to other threads
 
     def describe(self) -> str:
         """Summarize the state for ``repr``."""
@@ -62,7 +62,7 @@ class Core:
     @property
     def forgotten(self) -> bool:
         """Whether the connection was created in this process and is still open."""
-        return not self.closed and self.generation == fork.generation
+        return not self.closed and self.generation == fork.generation()
 
     # --- before an attempt
 
@@ -125,15 +125,15 @@ class Core:
                 lost.add_note("the write that detected this was applied to the new history")
             raise
 
-    def failed(self, attempts: Attempts, failure: Broken) -> float:
-        """Record a failed attempt, and return the seconds to wait before the next one.
+    def failed(self, attempts: Attempts, failure: Broken) -> None:
+        """Record a failed attempt.
 
         Raises:
             CoordError: If the failure is final.
         """
         self.report(attempts, failure)
         fresh = self._has_others(attempts, now())
-        return attempts.failed(failure, now(), fresh=fresh, can_login=self.login.user is not None)
+        attempts.failed(failure, now(), fresh=fresh, can_login=self.login.user is not None)
 
     def report(self, attempts: Attempts, failure: Broken) -> None:
         """Record a failure. Avoid its endpoint or drop its token if either was at fault.

@@ -53,11 +53,11 @@ class AsyncPool(PoolBase):
         self._open: set[SharedConnection] = set()  # includes earlier connections with calls in progress
         self._connecting: asyncio.Task[SharedConnection] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._generation = fork.generation
+        self._generation = fork.generation()
 
     def __del__(self) -> None:
         # The loop references open connections, so they would leak if the client is never closed.
-        if self._open and self._loop is not None and self._generation == fork.generation:
+        if self._open and self._loop is not None and self._generation == fork.generation():
             try:
                 self._loop.call_soon_threadsafe(_close_all, self._open)
             except RuntimeError:  # the loop is closed

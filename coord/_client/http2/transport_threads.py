@@ -256,7 +256,7 @@ class PooledConnection:
         self._mailbox = Mailbox()
         # Descriptor numbers are reused after close, and abort() must not hit an unrelated file.
         self._closing = threading.RLock()
-        self._generation = fork.generation
+        self._generation = fork.generation()
         self.exhausted = self._aborted = self.closed = False
 
     def __del__(self) -> None:
@@ -392,7 +392,7 @@ class PooledConnection:
             Broken, OSError: If the connection was closed, or the data could not be sent in time.
         """
         while data:
-            if self._generation != fork.generation:
+            if self._generation != fork.generation():
                 raise Broken(_FORKED)
             try:
                 data = data[self._socket.send(data, SEND_FLAGS) :]
@@ -423,7 +423,7 @@ class PooledConnection:
                 raise Broken(TIMED_OUT)
             self._keep_alive(instant)
             instant = now()
-        if self._generation != fork.generation:
+        if self._generation != fork.generation():
             raise Broken(_FORKED)
         try:
             data = self._socket.recv(dialing.RECEIVE_BYTES)
@@ -453,7 +453,7 @@ class PooledConnection:
 
     def abort(self) -> None:
         """Abort the current operation. Safe to call from any thread."""
-        if self._generation != fork.generation:
+        if self._generation != fork.generation():
             self.closed = True  # the fork hook has closed it, and a thread of the parent may have held the lock
             return
         self._aborted = True
@@ -465,7 +465,7 @@ class PooledConnection:
         """Close the socket."""
         self.closed = True
         self.abort()  # A forked child may share the socket, so close() alone would not notify the server.
-        if self._generation == fork.generation and hasattr(self, "_socket"):
+        if self._generation == fork.generation() and hasattr(self, "_socket"):
             with self._closing:
                 self._socket.close()
 

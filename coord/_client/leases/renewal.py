@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from coord._client.leases.requests import Backoff, Grant, KeeperContext, Renew, Request, Revoke
+from coord._core import fork
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseGrant, LeaseState
 from coord._core.waiting import Listeners
@@ -94,6 +95,7 @@ class LeaseSession:
 
         A suspended process therefore sees LOST as soon as it resumes, before its keeper has run.
         """
+        fork.generation()  # after a fork without hooks, this marks the session as lost
         now = self._context.clock()
         if self.phase is not Phase.LIVE or self._causes:
             return LeaseState.LOST

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from coord._core.backoff import exponential_delay
 from coord.errors import CoordError, LeaseLost
 from coord.ops import Txn
 
@@ -55,16 +56,16 @@ class Backoff:
 
     first: float
     limit: float
-    pause: float = 0.0
+    failures: int = 0
 
     def next(self) -> float:
         """Return the delay before the next attempt."""
-        self.pause = min(self.limit, self.pause * 2 or self.first)
-        return self.pause
+        self.failures += 1
+        return exponential_delay(self.failures, self.first, self.limit)
 
     def reset(self) -> None:
         """Reset to the shortest delay after a successful attempt."""
-        self.pause = 0.0
+        self.failures = 0
 
 
 @dataclass(slots=True, eq=False)

@@ -21,11 +21,11 @@ not seen any change yet.
 
 from __future__ import annotations
 
-import random
 from collections import deque
 from dataclasses import dataclass
 
 from coord._client.watch_stream.inbox import Inbox
+from coord._core.backoff import exponential_delay, jittered
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import EventKind, TxnResult, WatchBatch, WatchEvent
 from coord._wire import rpc_pb2, status, statuses
@@ -185,7 +185,7 @@ class WatchMachine:
         self._creating: int | None = None  # one create at a time, because replies carry no request ID
         self._asked_at: float | None = None  # when the unanswered create request or heartbeat was sent
         self._reply_seconds = FIRST_REPLY_SECONDS
-        self._delay = 0.0  # delay before the last attempt to open a stream, without jitter
+        self._failures = 0  # consecutive failures to open a stream
         self._logins = 0  # logins since the last success
 
     # --- inputs from readers
@@ -281,8 +281,9 @@ class WatchMachine:
             retry = isinstance(error, TRANSIENT) or error.facts.get("code") in _TEMPORARY_CODES
         if retry:
             self.last_error = error
-            self._delay = min(_LONGEST_DELAY, self._delay * 2 or _FIRST_DELAY)
-            self.retry_at = now + self._delay * random.SystemRandom().uniform(0.5, 1.0) if self.watchers else now
+            self._failures += 1
+            delay = jittered(exponential_delay(self._failures, _FIRST_DELAY, _LONGEST_DELAY))
+            self.retry_at = now + delay if self.watchers else now
         for watcher in list(self.watchers.values()):
             watcher.watch_id = None
             if not retry:
@@ -311,7 +312,7 @@ class WatchMachine:
             if watcher is not None:
                 self._on_canceled(watcher, reply)
             return None
-        self._delay = self._logins = 0
+        self._failures = self._logins = 0
         if watcher is None:
             self._cancel(reply.watch_id)
             return None

@@ -52,7 +52,11 @@ class Call:
         self, status: Status, now: float = 0.0, *, sent: bool = True, fresh: bool = False, can_login: bool = False
     ) -> float:
         """Return the delay before the next attempt."""
-        return self.attempts.failed(Broken(status, sent=sent), now, fresh=fresh, can_login=can_login)
+        failure = Broken(status, sent=sent)
+        self.attempts.failed(failure, now, fresh=fresh, can_login=can_login)
+        if self.attempts.is_expired(now):
+            self.attempts.give_up(failure, now)
+        return self.attempts.delay(now)
 
 
 @pytest.mark.parametrize("status", [REFUSED, RESET, statuses.TIMED_OUT, statuses.LEADER_CHANGED, statuses.NO_LEADER])
@@ -90,7 +94,7 @@ def test_delays_grow_with_jitter_up_to_a_limit() -> None:
     longest = DELAY_FIRST
     for _ in range(20):
         delay = call.fail(REFUSED)
-        assert longest / 2 <= delay <= longest * 1.5
+        assert longest / 2 <= delay <= longest
         longest = min(DELAY_LIMIT, longest * 2)
 
 

@@ -356,7 +356,7 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     calls = Pool(server.endpoint)
     parents = calls._connect(None)
     copy = os.dup(parents._socket.fileno())  # stands in for the parent's descriptor
-    monkeypatch.setattr(fork, "generation", fork.generation + 1)
+    monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     parents.start(calls.headers(PATH, None, ()), b"")
     with pytest.raises(Broken, match="forked"):
         parents.wait(now() + 20)

@@ -77,3 +77,27 @@ def test_two_event_loops_in_one_process_hold_everything(shared: ServerProcess) -
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "[]\n", "")
     with coord.connect(shared.endpoint) as client:
         assert client.lease.list() == ()
+
+
+FORK_WITHOUT_HOOKS = """
+import ctypes, os, sys, time
+import coord
+
+coord.configure(sys.argv[1])
+held = coord.lock("unhooked/parent", ttl=60).acquire()
+time.sleep(1)  # without the hooks, a thread that waits for the GIL during the fork can deadlock the child
+if ctypes.PyDLL(None).fork() == 0:
+    state = held.state.name
+    with coord.lock("unhooked/child", ttl=60) as own:
+        print(state, own.lease != held.lease, coord.lock("unhooked/parent").acquire(blocking=False), flush=True)
+    os._exit(0)
+os.wait()
+print(held.state.name, coord.lock("unhooked/parent").locked())
+"""
+
+
+@pytest.mark.linux
+def test_a_fork_that_runs_no_hooks_is_detected(shared: ServerProcess) -> None:
+    """uWSGI forks from C."""
+    output = subprocess.check_output([sys.executable, "-c", FORK_WITHOUT_HOOKS, shared.endpoint], text=True, timeout=90)
+    assert output == "LOST True False\nHELD True\n"

@@ -81,7 +81,7 @@ def test_a_falsified_member_is_found_and_the_cluster_refuses_until_it_is_replace
 
             client.maintenance.remove_member(number)
             until(lambda: not bad.running, "the removed member to stop", 60)
-            assert etcdctl(good[0], "alarm", "disarm").split() == [f"memberID:{number}", "alarm:CORRUPT"]
+            until(lambda: client.maintenance.alarms() == (), "the leader to clear the removed member's alarm", 60)
             client.put("late", "x")
 
 

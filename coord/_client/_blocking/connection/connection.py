@@ -87,8 +87,9 @@ class Connection(_Owner):
                 # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 return call.read(self._attempt(attempts))
             except Broken as failure:
-                self._before_retry(attempts, failure)
-            return call.read(self._retry(attempts))
+                self.core.failed(attempts, failure)
+                first = failure
+            return call.read(self._retry(attempts, first))
         except BaseException as raised:
             error = raised
             raise
@@ -176,30 +177,48 @@ class Connection(_Owner):
         core.answered(attempts, response)
         return response
 
-    def _retry(self, attempts: Attempts) -> Any:
-        """Repeat `_attempt` until it returns a response or `_before_retry` gives up."""
-        import tenacity  # deferred: it imports Tornado if that is installed
-
-        def wait(state: Any) -> None:
-            self._before_retry(attempts, state.outcome.exception())
-
-        retrying = tenacity.Retrying(retry=tenacity.retry_if_exception_type(Broken), before_sleep=wait)
-        return retrying(self._attempt, attempts)
-
-    def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
-        """Wait until the next attempt is due, and choose its endpoint.
+    def _retry(self, attempts: Attempts, first: Broken) -> Any:
+        """Repeat a call whose first attempt failed, until it gets a response.
 
         Raises:
-            CoordError: If the call has failed.
+            CoordError: If a failure is not retryable, or the deadline has passed.
         """
-        delay = self.core.failed(attempts, failure)
+        import tenacity  # deferred: it imports Tornado if that is installed
+
+        failures = [first]  # tenacity starts with it, so that its policy applies to the first retry too
+
+        def attempt() -> Any:
+            if failures:
+                raise failures.pop()
+            if not attempts.pinned:
+                attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
+            try:
+                return self._attempt(attempts)
+            except Broken as failure:
+                self.core.failed(attempts, failure)
+                raise
+
+        def before_sleep(state: Any) -> None:
+            self._before_retry(attempts, state.outcome.exception())
+
+        def give_up(state: Any) -> None:
+            attempts.give_up(state.outcome.exception(), now())
+
+        return tenacity.Retrying(
+            retry=tenacity.retry_if_exception_type(Broken),
+            stop=lambda _: attempts.is_expired(now()),
+            wait=lambda _: attempts.delay(now()),
+            before_sleep=before_sleep,
+            sleep=self._pause,
+            retry_error_callback=give_up,
+        )(attempt)
+
+    def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+        """Report the retry, and start the local server if it is unreachable."""
         if events.listeners:
             events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
         if not (failure.sent and status.row(failure.status).reached):
             self.revive(attempts.deadline)
-        self._pause(delay)
-        if not attempts.pinned:
-            attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
 
     def _pool(self, endpoint: Endpoint) -> Pool:
         pool = self._pools.get(endpoint) or self._pools.setdefault(
