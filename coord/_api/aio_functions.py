@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coord._client.default_client.aio import default, default_or_later
+from coord._core.misuse import checked
 from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
@@ -362,6 +363,7 @@ def synchronized(
     )
 
 
+@checked
 async def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
@@ -812,6 +814,7 @@ def discover(
     )
 
 
+@checked
 async def instances(service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT) -> tuple[Instance, ...]:
     """Return the registered instances of a service, or of all services if the name is empty, oldest first.
 
@@ -1007,6 +1010,7 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
     return AsyncKeyCache(default_or_later(), key, prefix=prefix, timeout=timeout)
 
 
+@checked
 async def stm(
     fn: Callable[[AsyncTransaction], Awaitable[Result]],
     *,

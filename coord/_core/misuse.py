@@ -5,16 +5,18 @@ A coroutine object is true, so ``if lock.acquire(timeout=1):`` would enter the c
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from types import FunctionType, MethodType
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
 from coord.errors import UsageError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _CO_COROUTINE: Final = 0x80  # from inspect, which is slow to import
 
@@ -69,12 +71,15 @@ def _refuse_async_with(self: object) -> NoReturn:
 class CheckedCoroutine(Coroutine[Any, Any, T]):
     """A coroutine whose truth value cannot be tested. It works wherever asyncio accepts a coroutine."""
 
-    __slots__ = ("__weakref__", "_coroutine")
+    __slots__ = ("__weakref__", "_coroutine", "_resumed")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine
+        self._resumed = False  # by a task; `await` bypasses `send` and `throw`
 
-    def __bool__(self) -> NoReturn:
+    def __bool__(self) -> bool:
+        if self._resumed or _is_scheduled(self):
+            return True  # on Python 3.14, the `repr` of a task tests its coroutine
         raise UsageError(f"{self.__qualname__}() was not awaited, so it has no result to test; add 'await'")
 
     def __repr__(self) -> str:
@@ -89,15 +94,24 @@ class CheckedCoroutine(Coroutine[Any, Any, T]):
 
     def send(self, value: Any, /) -> Any:
         """Resume the coroutine."""
+        self._resumed = True
         return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]  # forwards all forms
         """Raise an exception in the coroutine."""
+        self._resumed = True
         return self._coroutine.throw(*error)
 
     def close(self) -> None:
         """Close the coroutine."""
         self._coroutine.close()
+
+
+def _is_scheduled(coroutine: object) -> bool:
+    try:
+        return any(task.get_coro() is coroutine for task in asyncio.all_tasks())
+    except RuntimeError:  # no event loop is running
+        return False
 
 
 class _CheckedMethod:
@@ -127,6 +141,11 @@ class _CheckedMethod:
             return coroutine
         coroutine.__qualname__ = self._function.__qualname__  # messages should not name a private helper
         return CheckedCoroutine(coroutine)
+
+
+def checked(function: F) -> F:
+    """Decorate a coroutine function that is not a method, so that it returns a `CheckedCoroutine`."""
+    return cast(F, _CheckedMethod(function))
 
 
 class _Block(Checked):

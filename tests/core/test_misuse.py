@@ -59,6 +59,14 @@ def test_no_result_can_be_tested_without_await() -> None:
     assert not readable, "derive the class that defines the method from coord._core.misuse.Checked"
 
 
+def test_no_result_of_a_function_can_be_tested_without_await() -> None:
+    functions = [each for name in coord.aio.__all__ if inspect.iscoroutinefunction(each := getattr(coord.aio, name))]
+    assert coord.aio.stm in functions
+    for function in functions:
+        with closing(call(function)) as result, pytest.raises(UsageError, match="was not awaited"):
+            bool(result)
+
+
 def test_no_property_is_awaitable() -> None:
     for kind in public_classes():
         for name, member in inspect.getmembers(kind, lambda each: isinstance(each, property)):
@@ -103,6 +111,10 @@ def test_the_result_works_wherever_a_coroutine_does() -> None:
             async with anyio.create_task_group() as group:
                 group.start_soon(event.set)
             assert await waiter
+            assert "finished" in repr(waiter)
+            await (awaited := lock.locked())
+            with pytest.raises(UsageError):
+                bool(awaited)
             blocked = asyncio.create_task(lock.acquire())
             await asyncio.sleep(0)
             blocked.cancel()

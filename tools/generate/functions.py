@@ -151,6 +151,8 @@ def definition(name: str, imports: Imports, *, blocking: bool, method: bool) -> 
         del parameters.args[0]
         passed = ["default" if name in table("DECORATORS") else "default_or_later()", *arguments(parameters)]
     keyword, wait = ("async ", "await ") if isinstance(node, ast.AsyncFunctionDef) else ("", "")
+    if wait and not method:
+        keyword = f"@checked\n{keyword}"
     docstring = docstring.replace("\\", "\\\\").replace('"""', '\\"""')
     body = f'"""{docstring}\n"""\nfrom {found.name} import {recipe}\n\nreturn {wait}{recipe}({", ".join(passed)})\n'
     return f"{keyword}def {name}({ast.unparse(parameters)}) -> {result}:\n{textwrap.indent(body, '    ')}"
@@ -168,6 +170,7 @@ def module_text(*, blocking: bool, method: bool) -> str:
         return f"{BANNER}{head}\n{imports.block()}\n\n{owner}{textwrap.indent(body, '    ')}"
     head = HEADER.format(summary=f"The recipes as functions of the default {kind} client.")
     head += f"from coord._client.default_client.{'blocking' if blocking else 'aio'} import default, default_or_later\n"
+    head += "" if blocking else "from coord._core.misuse import checked\n"
     return f"{BANNER}{head}\n{imports.block()}\n\n{body}"
 
 

@@ -323,7 +323,7 @@ class Declaration:
         if error is None:
             if self._missing_logged:
                 self._missing_logged = False
-                logger.warning("the key %r has been restored", self.key)
+                self._context.log(partial(logger.warning, "the key %r has been restored", self.key))
             self._backoff.reset()
             self._stored = version
             self._next_request = self._last_put + self._pace
@@ -349,7 +349,7 @@ class Declaration:
             return
         if self.revision and not self._missing_logged:
             self._missing_logged = True
-            logger.warning("the key %r is missing from the store: %s", self.key, error)
+            self._context.log(partial(logger.warning, "the key %r is missing from the store: %s", self.key, error))
         self._notify()
 
     def _farewell_done(self, _request: Commit, result: object, error: CoordError | None, now: float) -> None:

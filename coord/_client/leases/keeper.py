@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
 import secrets
 from collections import deque
 from collections.abc import Callable
@@ -54,6 +55,7 @@ class Keeper:
         clock: The clock used to measure leases.
         lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
+        log: Runs a logging call; see `KeeperContext`.
 
     Attributes:
         ledger: The client's tickets.
@@ -68,8 +70,9 @@ class Keeper:
         clock: Callable[[], float] = system_clock,
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
+        log: Callable[[Callable[[], None]], None] = operator.call,
     ) -> None:
-        self._context = KeeperContext(clock, wake, on_lease_lost)
+        self._context = KeeperContext(clock, wake, on_lease_lost, log)
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
         self._declarations: dict[Declaration, None] = {}
@@ -375,8 +378,8 @@ class Keeper:
             callback = callbacks.popleft()
             try:
                 callback()
-            except (Exception, SystemExit):  # a failing on_lost callback must not stop lease renewal
-                logger.exception("a keeper callback failed")
+            except (Exception, SystemExit) as error:  # noqa: BLE001  # a failing callback must not stop lease renewal
+                self._context.log(partial(logger.error, "a keeper callback failed", exc_info=error))
 
 
 def _already_maintained(key: bytes) -> UsageError:

@@ -67,7 +67,7 @@ class KeeperThread:
         self._waker = Waker()
         self.ended = OneShotEvent()
         on_lease_lost = self._history.monitor.lease_lost
-        self.keeper = Keeper(wake=self._waker.post, on_lease_lost=on_lease_lost)
+        self.keeper = Keeper(wake=self._waker.post, on_lease_lost=on_lease_lost, log=_log_in_thread)
         self._started: list[threading.Thread] = []  # only the first one runs the loop
         self._thread: threading.Thread | None = None
 
@@ -160,11 +160,11 @@ class KeeperThread:
             self.ended.fire()
 
     def _on_done(self, request: Request, result: Any, error: CoordError | None) -> None:
-        if error is not None:
-            logger.debug("%s failed: %s", type(request).__name__, error)
-        elif isinstance(request, Renew):
+        if error is None and isinstance(request, Renew):
             result = result.ttl
         self._call_in_thread(lambda: self.keeper.on_done(request, result, error, clock.now()))
+        if error is not None:  # last, because a log handler may block
+            logger.debug("%s failed: %s", type(request).__name__, error)
 
     def _call_for(self, request: Request) -> Call[Any]:
         match request:
@@ -184,6 +184,13 @@ class KeeperThread:
             owner = exits.identity(os.getpid())
             return () if owner is None else ((OWNER_METADATA, owner),)
         return ()
+
+
+def _log_in_thread(log: Callable[[], None]) -> None:
+    try:
+        threading.Thread(target=log, name="coord-log", daemon=True).start()
+    except RuntimeError:  # the interpreter is exiting, or the process has too many threads
+        log()
 
 
 _threads: Final[weakref.WeakSet[KeeperThread]] = weakref.WeakSet()

@@ -107,6 +107,26 @@ def test_a_key_that_two_threads_released_is_not_reused() -> None:
     assert next_key(driver) != ticket.key
 
 
+def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> None:
+    """The caller's deletion is acknowledged while the keeper selects its own. That one would hit the next owner."""
+    driver = ManualDriver()
+    ledger = driver.keeper.ledger
+    ticket = ledger.new_ticket(driver.session(), b"n", again=True)
+    ledger.begin_claim(ticket, driver.clock.now() + 5)
+    ledger.end_claim(ticket)
+    ledger.release(ticket, driver.clock.now())
+
+    class Interleaved(dict[bytes, Ticket]):
+        def copy(self) -> dict[bytes, Ticket]:
+            copied = dict(self)
+            ledger.deleted(ticket, driver.clock.now())
+            return copied
+
+    ledger._deleting = Interleaved(ledger._deleting)
+    assert not driver.poll()
+    assert next_key(driver) == ticket.key
+
+
 def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
     driver = ManualDriver()
     first = used_ticket(driver)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import queue
 import threading
 from typing import Any
 
 import pytest
 
+import coord
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
@@ -52,6 +54,23 @@ def test_starting_the_server_does_not_block_the_keeper() -> None:
         run_blocking(backend.session(10, deadline=backend.now() + 20))
     backend.close()
     assert threads.get() == "coord-keeper-request"
+
+
+def test_a_blocked_log_handler_does_not_block_the_keeper(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged, resume = threading.Event(), threading.Event()
+
+    def blocked(_record: logging.LogRecord) -> None:
+        logged.set()
+        resume.wait(60)
+
+    monkeypatch.setattr(logging.getLogger("coord.keeper"), "handle", blocked)
+    with coord.connect("memory://") as client, client.register("orders", "127.0.0.1:1", ttl=2):
+        client.delete("coord/services/orders/", prefix=True)
+        try:
+            assert logged.wait(20)
+            assert client.lock("stock", ttl=7).acquire(timeout=20)  # the keeper has to request a lease
+        finally:
+            resume.set()
 
 
 def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:

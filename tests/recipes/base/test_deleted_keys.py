@@ -91,6 +91,15 @@ def test_a_short_lock_is_not_checked() -> None:
         assert not client.keeper.poll(client.now())
 
 
+def test_checks_are_linearizable() -> None:
+    """A member that lags would report a new key as missing, and a deleted one as present."""
+    client = Place().client()
+    with Lock(client, "stock"):
+        (read,) = pending_check(client).txn.then
+    assert isinstance(read, Get)
+    assert not read.serializable
+
+
 def test_a_slow_or_failed_check_costs_nothing() -> None:
     client = Place().client()
     with Lock(client, "stock") as held:

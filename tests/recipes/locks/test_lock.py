@@ -20,6 +20,7 @@ from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable
 from coord.ops import Get, Put, Txn
 from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.rlock import RLock
 from tests.support.direct_backend import Place, Stuck
 
 
@@ -39,14 +40,29 @@ def test_uncontended_it_takes_two_requests() -> None:
     assert len(client.requests) == 2
 
 
-def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition() -> None:
+@pytest.mark.parametrize("kind", [Lock, RLock])
+def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition(kind: Any) -> None:
     """Keys are reused, so a delayed write can find the key of the next owner."""
     client = Place().client()
-    with Lock(client, "stock") as first:
+    with kind(client, "stock") as first:
         delayed = first.txn().put("count", "stale").op
-    with Lock(client, "stock") as second:
+    with kind(client, "stock") as second:
         assert second.key == first.key
         assert not client.place.server.txn(delayed).succeeded
+
+
+def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller was paused between getting the lease and using it."""
+    client = Place().client()
+    ticket = client.ticket
+
+    def paused(session: Any, *args: Any, **kwargs: Any) -> Any:
+        monkeypatch.undo()
+        session.retire(client.now(), client.now())
+        return ticket(session, *args, **kwargs)
+
+    monkeypatch.setattr(client, "ticket", paused)
+    assert Lock(client, "stock").acquire().release()
 
 
 def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
