@@ -131,8 +131,8 @@ class Producer:
         retrier = options.retrier(self._backend, session)
         receipt, revision = await self._prepare(session, retrier)
         due = 0 if job.due is None else milliseconds(job.due)
-        job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:x}"
-        # The jobs of a batch share their order, so their IDs decide.
+        # IDs decide the order of jobs in one batch or with one due time, so their numbers have a fixed width.
+        job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:06x}"
         ids = [f"{job_id}-{n:02x}" for n in range(len(job.contents))] if len(job.contents) > 1 else [job_id]
         entries = [QueueEntry(each, job.priority, revision if job.due is None else 0, due=due) for each in ids]
         expired: KeyValue | None = None  # a stale deduplication key to overwrite

@@ -101,7 +101,7 @@ class Worker(_WorkerBase):
                     return
             try:
                 with job:
-                    call(self._handler, job)
+                    contextvars.copy_context().run(call, self._handler, job)  # as in a task, nothing carries over
             except BaseException as error:  # noqa: BLE001 - signals reach only the main thread, so this is the handler's
                 self._log_failure(job, error)
 

@@ -219,6 +219,14 @@ def test_put_many_keeps_the_order_and_sends_batches(place: Place) -> None:
     assert drain(mail)[:101] == ["first", *range(100)]
 
 
+def test_jobs_with_the_same_due_time_keep_their_order(place: Place) -> None:
+    mail, due = mail_queue(place), datetime(2020, 1, 1, tzinfo=UTC)
+    for number in range(20):
+        mail.put(number, delay=due)
+    mail.put_many(range(20, 60), delay=due)
+    assert drain(mail) == list(range(60))
+
+
 def test_put_many_says_what_was_enqueued(place: Place) -> None:
     mail = mail_queue(place, "first")
     with pytest.raises(UsageError):

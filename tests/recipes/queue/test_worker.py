@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -86,6 +87,19 @@ def test_a_thread_keeps_its_job_after_the_grace_period(client: coord.Client) -> 
     go_on.set()
     worker.wait(timeout=PATIENCE)
     assert mail.depth().total == 0
+
+
+def test_context_variables_do_not_carry_over_to_the_next_job(client: coord.Client) -> None:
+    user, seen, mail = ContextVar("user", default="nobody"), list[str](), client.queue("mail")
+
+    def handle(job: coord.Job) -> None:
+        seen.append(user.get())
+        user.set(job.item)
+
+    mail.put_many(["alice", "bob"])
+    mail.consume(handle).start()
+    mail.join(PATIENCE)
+    assert seen == ["nobody", "nobody"]
 
 
 def test_a_handler_can_stop_its_worker(client: coord.Client) -> None:
