@@ -126,6 +126,10 @@ class BackendBase(Backend):
         """See `Backend.on_close`."""
         return self._closing.listen(callback)
 
+    def lasting(self) -> Backend:
+        """See `Backend.lasting`."""
+        return self
+
     def check_reachable(self) -> None:
         """See `Backend.check_reachable`. Without a network, there are no outages to remember."""
 

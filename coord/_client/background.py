@@ -238,7 +238,7 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
             handle.end()
-        # Wait for all of them first: after `end_waits`, a worker can no longer acknowledge its jobs.
+        # Wait for all of them first: after `end_waits`, the handlers of a worker can no longer use the client.
         for handle in [each for each in handles if not each._stop_by(deadline)]:
             if is_exiting():
                 handle._log_overdue()  # otherwise `close` has logged it

@@ -172,6 +172,10 @@ class BlockingBackend(_NetworkBackend):
         scoped._stop, scoped._parent = stop, self
         return scoped
 
+    def lasting(self) -> BlockingBackend:
+        """See `Backend.lasting`."""
+        return self.scoped(OneShotEvent())
+
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
         """See `Backend.on_close`."""
         removers = self._closing.listen(callback), self._stop.listen(callback)

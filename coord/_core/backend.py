@@ -205,6 +205,10 @@ class Backend(Protocol):
         """
         ...
 
+    def lasting(self) -> Backend:
+        """Return a backend that keeps working while the client stops its background tasks, until it is closed."""
+        ...
+
     def check_reachable(self) -> None:
         """Fail a non-blocking call before its first request, if there is no point in sending it.
 

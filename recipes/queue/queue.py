@@ -402,7 +402,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
 
     def _taker(self, backend: Backend) -> Callable[[], Awaitable[AsyncJob[ItemT]]]:
         """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
-        consumer = Consumer(backend, self._head, self._requeuer, lasting=self._client._backend)
+        consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting())
         return partial(self._take_eventually, backend, consumer)
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:

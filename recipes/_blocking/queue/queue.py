@@ -398,7 +398,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
     def _taker(self, backend: Backend) -> Callable[[], Job[ItemT]]:
         """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
-        consumer = Consumer(backend, self._head, self._requeuer, lasting=self._client._backend)
+        consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting())
         return partial(self._take_eventually, backend, consumer)
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:

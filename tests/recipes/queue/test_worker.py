@@ -13,7 +13,7 @@ import pytest
 
 import coord
 from coord._client import background
-from coord.errors import PermissionDenied, SpaceExceeded
+from coord.errors import PermissionDenied, QueueEmpty, SpaceExceeded
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -86,6 +86,19 @@ def test_a_thread_keeps_its_job_after_the_grace_period(client: coord.Client) -> 
     assert (worker.stop(), mail.depth().taken) == (False, 1)
     go_on.set()
     worker.wait(timeout=PATIENCE)
+    assert mail.depth().total == 0
+
+
+def test_closing_the_client_does_not_release_the_job_of_a_running_thread(client: coord.Client) -> None:
+    go_on, mail, own = threading.Event(), client.queue("mail"), coord.connect(client.endpoints[0])
+    mail.put("x")
+    own.queue("mail").consume(lambda job: go_on.wait(PATIENCE), grace=0).start()
+    until(mail.in_progress, "the job runs")
+    closing = in_thread(own.close)
+    with pytest.raises(QueueEmpty):
+        mail.take(timeout=0.5)
+    go_on.set()
+    closing()
     assert mail.depth().total == 0
 
 
