@@ -116,6 +116,11 @@ class BackendBase(Backend):
         """The keeper of the client's sessions, tickets and declared keys."""
         return self._keeper.keeper
 
+    @property
+    def user(self) -> str:
+        """See `Backend.user`."""
+        return ""
+
     def _start_keeper(self) -> None:
         """Ensure that the keeper is running."""
 

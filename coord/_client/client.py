@@ -103,6 +103,11 @@ class ClientBase:
         return self._timeout
 
     @property
+    def user(self) -> str:
+        """The user name, or else the common name of the client certificate; empty if there is neither."""
+        return self._core.settings.identity
+
+    @property
     def closed(self) -> bool:
         """Whether the client was closed."""
         return self._core.closed
@@ -533,7 +538,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
     @property
     def lease(self) -> AsyncLeases:
         """Lease operations: grant, renew, revoke and list."""
-        return AsyncLeases(self._caller)
+        return AsyncLeases(self._caller, self)
 
     @property
     def auth(self) -> AsyncAuth:

@@ -73,6 +73,11 @@ class _NetworkBackend(BackendBase):
         return self._history.monitor.health.ok
 
     @property
+    def user(self) -> str:
+        """See `Backend.user`."""
+        return str(self._connection.core.settings.identity)
+
+    @property
     def history_lost_at(self) -> float:
         """See `Backend.history_lost_at`."""
         return self._history.lost_at

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
-from coord._client.tls import Tls
+from coord._client.common_name import common_name
+from coord._client.tls import Tls, read_pem
 from coord.errors import UsageError
 
 Password = str | Path | Callable[[], str]
@@ -86,6 +88,14 @@ class Settings:
             raise UsageError(f"password must be a str, a Path or a function, got {type(self.password).__name__}")
         if not isinstance(self.tls, Tls | None):
             raise UsageError(f"tls must be a coord.Tls(ca=…, cert=…, key=…), got {self.tls!r}")
+
+    @property
+    def identity(self) -> str:
+        """The user name, or else the common name of the client certificate; empty if there is neither."""
+        if self.user is None and self.tls is not None and self.tls.cert is not None:
+            with suppress(UsageError):  # the file is being replaced; connecting reports a lasting problem
+                return common_name(read_pem(self.tls.cert))
+        return self.user or ""
 
 
 def connection_settings(

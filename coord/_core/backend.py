@@ -181,6 +181,11 @@ class Backend(Protocol):
         """The client's default request timeout in seconds, or None for no limit."""
         ...
 
+    @property
+    def user(self) -> str:
+        """The user with which the client logs in; empty if there is none."""
+        ...
+
     def now(self) -> float:
         """Return the time in seconds on the lease clock: `coord._core.clock.now`, or a virtual clock."""
         ...

@@ -38,7 +38,9 @@ _keep_option = click.option(
     default=DEFAULT_KEEP,
     help="Size of the history; use the same value as your applications.",
 )
-_author_option = click.option("--author", help="Author of the change; by default the user and the host.")
+_author_option = click.option(
+    "--author", help="Author of the change; by default your account and host. The logged-in user is added."
+)
 _force_option = click.option("--force", is_flag=True, help="Write values that running processes would reject.")
 
 
@@ -49,7 +51,7 @@ def list_configs(options: Options) -> None:
     with options.connect() as client:
         histories = {prefix: client.config(prefix).history() for prefix in client.inventory(locks=False).configs}
     rows = [
-        {"prefix": prefix, "revision": last.revision, "changed": last.time, "author": last.author}
+        {"prefix": prefix, "revision": last.revision, "changed": last.time or None, "author": last.author}
         for prefix, entries in histories.items()
         for last in entries[-1:]
     ]
@@ -177,7 +179,7 @@ def history(options: Options, prefix: str) -> None:
                 "history": [
                     {
                         "revision": entry.revision,
-                        "time": entry.time,
+                        "time": entry.time or None,
                         "author": entry.author,
                         "changed": list(entry.changed),
                         "fields": dict(entry.texts),
@@ -192,7 +194,7 @@ def history(options: Options, prefix: str) -> None:
         (
             (
                 str(entry.revision),
-                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.time)),
+                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.time)) if entry.time else "unknown",
                 entry.author or "(others)",
                 " ".join(entry.changed),
             )

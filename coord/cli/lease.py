@@ -38,5 +38,5 @@ def revoke(options: Options, lease: str) -> None:
     except ValueError:
         raise click.UsageError(f"{lease!r} is not a hexadecimal number") from None
     with options.connect() as client:
-        client.lease.revoke(number)
+        client.lease.revoke(number, record=True)
     output.line(f"lease {number:x} revoked")

@@ -46,7 +46,9 @@ def doctor(options: Options) -> None:
     else:
         for finding in findings:
             subject = f"{finding.kind} {finding.name}".strip()
-            output.line(f"{finding.severity}: {subject}: {finding.message}")
+            output.line(
+                f"{finding.severity}: {subject}: {finding.message}" + f": {finding.error}" * bool(finding.error)
+            )
             output.line(f"  {finding.advice}")
     severities = {finding.severity for finding in findings}
     sys.exit(1 if "error" in severities else WARNINGS_ONLY if "warning" in severities else 0)

@@ -23,9 +23,10 @@ from coord.errors import UsageError
     "--port", type=click.IntRange(min=0, max=65535), default=2378, help="Port on 127.0.0.1; 0 picks a free one."
 )
 @click.option("--write", is_flag=True, help="Allow changes. Each is confirmed and logged.")
+@click.option("--show-values", is_flag=True, help='Start with "Show values" turned on.')
 @click.option("--browser/--no-browser", default=True, help="Open the console in a browser.")
 @click.pass_obj
-def ui(options: Options, port: int, write: bool, browser: bool) -> None:
+def ui(options: Options, port: int, write: bool, show_values: bool, browser: bool) -> None:
     """Serve the web console until interrupted."""
     try:
         from coord.console import Console
@@ -36,7 +37,7 @@ def ui(options: Options, port: int, write: bool, browser: bool) -> None:
     if not options.endpoints:
         check_allowed()  # otherwise only the first page would report it
     endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
-    console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
+    console = Console(endpoints, namespace=options.namespace, tls=tls, write=write, show_values=show_values)
     _log_changes()
     with socket.create_server(("127.0.0.1", port)) as listener, tempfile.TemporaryDirectory() as private:
         server = LoopbackServer(console, listener)

@@ -39,7 +39,7 @@ def unlock(options: Options, name: str, fence: int | None, yes: bool) -> None:
         current = client.get(holder.key)
         if current is None or (current.create_revision, current.lease) != (holder.create_revision, holder.lease):
             raise click.ClickException("that holder no longer has the lock; nothing was revoked")
-        client.lease.revoke(holder.lease)
+        client.lease.revoke(holder.lease, record=True)
     if options.json:
         output.as_json({"name": name, "fence": holder.create_revision, "lease": f"{holder.lease:x}"})
     else:

@@ -21,7 +21,7 @@ from coord.console import charts
 from coord.console.account import Account, Accounts
 from coord.console.commands import connection_options
 from coord.console.formatting import FILTERS, decode_params, encode_params
-from coord.console.masking import MASK, clip, preview
+from coord.console.masking import MASK, Values, clip
 from coord.console.page import Action, PageRequest, View, audit_log
 from coord.console.pages import cluster, config, keys, locks, overview, queues, services
 from coord.console.security import LOOPBACK_HOSTS, RESPONSE_HEADERS, BrowserSession, matches, refusal
@@ -48,7 +48,6 @@ _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _MAX_BODY: Final = 16 * 2**20
 _MIN_TOKEN_LENGTH: Final = 16
-_REVEAL_PARAMS: Final = ("name", "field", "key", "at")  # not "value", which may be a new secret
 
 
 class Console:
@@ -62,6 +61,7 @@ class Console:
         namespace: A prefix for all keys, as for `coord.Client`.
         tls: Certificates for https endpoints.
         write: Allow changes.
+        show_values: Start each session with "Show values" turned on.
         token: The secret that a browser must present once, as ``?token=...``. Random by default.
         allowed_hosts: The host names, without ports, under which the console may be reached.
 
@@ -76,6 +76,7 @@ class Console:
         namespace: str | None = None,
         tls: Tls | None = None,
         write: bool = False,
+        show_values: bool = False,
         token: str | None = None,
         allowed_hosts: Collection[str] = LOOPBACK_HOSTS,
     ) -> None:
@@ -83,6 +84,7 @@ class Console:
         if len(self.token) < _MIN_TOKEN_LENGTH:
             raise UsageError(f"token must have at least {_MIN_TOKEN_LENGTH} characters")
         self._write = write
+        self._show_values = show_values
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
         self._accounts = Accounts(url=url, namespace=namespace, tls=tls, timeout=5)
         self._connection_options = connection_options(url, tls)
@@ -145,7 +147,7 @@ class Console:
         if request.method == "POST" and path == "login":
             account = await self._accounts.log_in(params.get("user", ""), params.get("password", ""))
             self._sessions.pop(session.id, None)  # another user may have planted or seen the old cookie
-            session = BrowserSession(account=account)
+            session = BrowserSession(account=account, show_values=self._show_values)
             self._sessions[session.id] = session
             return _redirect(request, session, "")
         if request.method == "POST" and path == "logout":
@@ -158,14 +160,16 @@ class Console:
             return self._render(request, "login.html", 401, csrf=session.csrf)
         if "x-refresh" in request.headers and (problem := session.account.problem):
             return PlainTextResponse(problem.encode("utf-8", "backslashreplace"), 503)
-        page = PageRequest(session.account, params, _base(request), path, request.client.host if request.client else "")
-        if page.reveal:
-            _log_reveal(session, page)
+        values = Values(session.account.feed.schemas, session.show_values, session.revealed)
+        page = PageRequest(session.account, params, _base(request), path, _peer(request), values)
+        if request.method == "POST" and path == "values":
+            _set_visibility(session, page)
+            return _redirect(request, session, _own_page(page.text("next")))
+        await session.account.ready()  # the schemas are known from here on
         if path in ACTIONS:
             return await self._act(request, session, page, ACTIONS[path])
         if path not in VIEWS:
             return self._error(request, session, 404, "There is no such page.")
-        await session.account.ready()
         variables, counts = await asyncio.gather(VIEWS[path](page), overview.counts(session.account))
         return self._render(
             request, f"{path or 'overview'}.html", page=page, session=session, counts=counts, **variables
@@ -175,7 +179,7 @@ class Console:
         """Exchange the token for a cookie and remove it from the address bar."""
         session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
         if session is None or session.expired:
-            session = BrowserSession()
+            session = BrowserSession(show_values=self._show_values)
             self._sessions[session.id] = session
         await self._release_accounts()
         return _redirect(request, session, target)
@@ -229,15 +233,25 @@ def _compile_templates() -> dict[str, jinja2.Template]:
         loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True, auto_reload=False
     )
     environment.filters.update(FILTERS)
-    environment.globals.update(preview=preview, MASK=MASK, charts=charts)
+    environment.globals.update(MASK=MASK, charts=charts)
     return {name: environment.get_template(name) for name in environment.list_templates()}
 
 
-def _log_reveal(session: BrowserSession, page: PageRequest) -> None:
-    query = encode_params({name: clip(page.text(name), 200) for name in _REVEAL_PARAMS if page.text(name)})
-    message = f"{page.author} from {page.peer}: revealed secrets at {clip(page.path)!r} ({query})"
-    if session.should_log_reveal(message):
-        audit_log.info("%s", message)
+def _set_visibility(session: BrowserSession, page: PageRequest) -> None:
+    """Switch "Show values", or reveal or hide the secret in one key."""
+    show = page.text("show") == "1"
+    if key := page.raw("key"):
+        session.revealed = session.revealed | {key} if show else session.revealed - {key}
+        what = f"the secret in {clip(key, 500)!r}"
+    else:
+        session.show_values, session.revealed, what = show, frozenset(), "values"
+    audit_log.info("%s from %s: %s %s", page.author, page.peer, "showed" if show else "hid", what)
+
+
+def _own_page(target: str) -> str:
+    """Return the target of a redirect if it is one of the console's pages, and otherwise the overview."""
+    path, _, query = target.partition("?")
+    return f"{path}?{encode_params(decode_params(query))}" if path in VIEWS else ""
 
 
 def _base(request: Request) -> str:
@@ -246,6 +260,10 @@ def _base(request: Request) -> str:
 
 def _path(request: Request) -> str:
     return str(request.scope["path"]).removeprefix(_base(request)).strip("/")
+
+
+def _peer(request: Request) -> str:
+    return request.client.host if request.client else ""
 
 
 def _cookie_name(request: Request) -> str:

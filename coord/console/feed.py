@@ -12,7 +12,8 @@ from urllib.parse import unquote
 from coord import aio
 from coord.console.cache import PATIENCE
 from coord.console.lock_index import LockIndex
-from coord.console.masking import as_text, clip, preview
+from coord.console.masking import as_text, clip
+from coord.console.schemas import SCHEMAS, SchemaIndex
 from coord.errors import Compacted, CoordError, PermissionDenied
 from coord.types import Access, EventKind, WatchEvent
 
@@ -21,6 +22,7 @@ TAIL_LENGTH: Final = 5000
 
 _BACKFILL: Final = 200  # revisions to replay, so that a new console has something to show
 _MAX_KEY: Final = 2000
+_MAX_VALUE: Final = 1000
 _PERMISSION_INTERVAL: Final = 2.0
 
 KeyRange = tuple[bytes, bytes]
@@ -31,13 +33,13 @@ _EVERYTHING: Final = (b"\0", b"\0")
 
 @dataclass(frozen=True, slots=True)
 class TailEvent:
-    """A change of a key, with a masked preview of its value. `time` is 0 if it happened before the watch began."""
+    """A change of a key, with the beginning of its value. `time` is 0 if it happened before the watch began."""
 
     revision: int
     time: float
     kind: str
     key: bytes
-    value: str
+    value: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,7 @@ class Feed:
         self._start = 0
         self.started = asyncio.Event()
         self.locks = LockIndex(client)
+        self.schemas = SchemaIndex()
         self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
         self.departures: deque[Departure] = deque(maxlen=200)
         self.ranges: list[KeyRange] = [_EVERYTHING]
@@ -101,6 +104,7 @@ class Feed:
     async def _follow(self, backfill: int) -> None:
         self.ranges = await self._readable()
         self._start = self.revision = (await self._client.range(self.ranges[0][0], count_only=True)).header.revision
+        await self._read_schemas()
         self.locks = LockIndex(self._client)
         self.error = None
         async with asyncio.TaskGroup() as group:
@@ -110,6 +114,14 @@ class Feed:
             prefixes = [start for start, _ in self.ranges] if self.restricted else [b""]
             await asyncio.wait([group.create_task(self.locks.scan(prefixes))], timeout=PATIENCE)
             self.started.set()
+
+    async def _read_schemas(self) -> None:
+        after_schemas = SCHEMAS[:-1] + b"0"
+        for start, end in self.ranges:
+            first, last = max(start, SCHEMAS), after_schemas if end == b"\0" else min(end, after_schemas)
+            if first < last:
+                for item in (await self._client.range(first, range_end=last)).items:
+                    self.schemas.add(item)
 
     async def _check_permissions(self) -> None:
         """Raise when the user's permissions change. Servers check them only when a watch is created."""
@@ -157,7 +169,8 @@ class Feed:
     def _record(self, event: WatchEvent, now: float) -> None:
         item = event.item
         self.total += 1
-        value = preview(item.key, item.value)
+        self.schemas.add(item)
+        value = item.value[:_MAX_VALUE]
         self.tail.append(TailEvent(item.mod_revision, now, event.kind.value, item.key[:_MAX_KEY], value))
         if item.key.startswith(b"coord/"):
             self._versions[item.key[6:30].partition(b"/")[0]] += 1

@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from markupsafe import Markup, escape
 
-from coord.console.masking import clip, preview
+from coord.console.masking import address, clip
 from coord.types import Contender, OwnerInfo
 
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -83,7 +83,7 @@ def plural(count: int, noun: str) -> str:
 
 def process(owner: OwnerInfo) -> str:
     """Describe an owner's process, or the custom value that the owner stored instead."""
-    return f"{clip(owner.host, 60)} · pid {clip(owner.pid, 12)}" if owner.host else preview("", owner.raw, 60)
+    return f"{clip(owner.host, 60)} · pid {clip(owner.pid, 12)}" if owner.host else address(owner.raw, 60)
 
 
 def who(contender: Contender) -> str:
@@ -102,11 +102,13 @@ def pretty(text: str) -> str:
 
 
 FILTERS: Final[dict[str, Any]] = {
+    "address": address,
     "clip": clip,
     "duration": duration,
     "hex": "{:x}".format,
     "labelled": labelled,
     "number": "{:,}".format,
+    "params": encode_params,
     "plural": plural,
     "pretty": pretty,
     "process": process,

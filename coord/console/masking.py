@@ -1,28 +1,91 @@
-"""Hides values that look like secrets."""
+"""Decides which values reach the browser. Nothing is guessed from a name or from the content of a value."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from typing import Final
+
+from coord.console.schemas import SchemaIndex
 
 MASK: Final = "••••••••"
 
-_WORDS: Final = r"passw(?:or)?d|passphrase|secret|token|credential|(?:api|access|private|signing)[-_. ]?key"
-_NAME: Final = re.compile(_WORDS, re.IGNORECASE)
-# A field of a JSON, YAML or INI document, a URL with a password, or a PEM key.
-_VALUE: Final = re.compile(
-    rf"""(?:{_WORDS})[\w./-]{{0,40}}\\*["']?\s{{0,4}}[:=]|://[^/\s:@]{{0,200}}:[^\s@]{{1,200}}@|PRIVATE KEY-----""",
-    re.IGNORECASE,
-)
-_LOOKAHEAD: Final = 500
+_PASSWORD: Final = re.compile(r"^((?:[\w+.-]*://)?[^:/@]*:)(?!//).*@", re.DOTALL)
+_EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
+_FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
+_CONTEXT: Final = 20
 
 
-def preview(name: str | bytes, value: str | bytes, limit: int = 200, *, reveal: bool = False) -> str:
-    """Return at most `limit` characters of a value, or `MASK` if its name or that part suggests a secret."""
-    text = as_text(value[: limit + _LOOKAHEAD])
-    if text and not reveal and (_NAME.search(as_text(name[-_LOOKAHEAD:])) or _VALUE.search(text)):
-        return MASK
-    return clip(text, limit)
+@dataclass(frozen=True, slots=True)
+class Values:
+    """Formats values for one browser. Pages render every value through this class.
+
+    Attributes:
+        schemas: The published schemas.
+        shown: Whether "Show values" is on.
+        revealed: The keys with secrets that the viewer has asked for.
+    """
+
+    schemas: SchemaIndex
+    shown: bool = False
+    revealed: frozenset[bytes] = frozenset()
+
+    def text(self, value: object, limit: int = 200) -> str:
+        """Format a payload, metadata or a message."""
+        return clip(value, limit) if self.shown or value in ("", b"") else MASK
+
+    def error(self, text: str, limit: int = 500, *, raised: bool = True) -> str:
+        """Format "Type: message". Without `raised`, the text is not an exception, so no part of it is a type."""
+        if self.shown or not raised or (kind := _EXCEPTION_TYPE.match(text)) is None:
+            return self.text(text, limit)
+        return clip(kind[0]) + f": {MASK}" * (kind[0] != text)
+
+    def traceback(self, text: str, limit: int = 5000) -> str:
+        """Format a traceback. Its messages and source lines are values; the locations of its frames are not."""
+        return clip(text if self.shown else "\n".join(_FRAME.findall(text[:limit])), limit)
+
+    def stored(self, key: bytes, value: str | bytes, limit: int = 200) -> str:
+        """Format the value of a key or of a configuration field."""
+        return clip(value, limit) if self.shows(key, value) else MASK
+
+    def change(self, key: bytes, before: str | None, after: str | None, limit: int) -> tuple[str | None, str | None]:
+        """Format two values of a key. If they are long, the part that differs is kept."""
+        start = end = 0
+        if before and after and max(len(before), len(after)) > limit:
+            start = _common_length(before, after)
+            end = _common_length(before[start:][::-1], after[start:][::-1])
+
+        def show(text: str | None) -> str | None:
+            if text is None:
+                return None
+            return _excerpt(text, start, len(text) - end, limit) if self.shows(key, text) else MASK
+
+        return show(before), show(after)
+
+    def shows(self, key: bytes, value: str | bytes) -> bool:
+        """Return whether the value of a key may be sent."""
+        if self.schemas.is_secret(key):
+            return self.shown and key in self.revealed
+        return self.shown or not value or self.schemas.is_plain(key, clip(value))
+
+
+def _common_length(first: str, second: str) -> int:
+    differences = (index for index, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
+    return next(differences, min(len(first), len(second)))
+
+
+def _excerpt(text: str, start: int, end: int, limit: int) -> str:
+    """Return a part of a text with some context. If it is too long, both of its ends are kept."""
+    start, end = max(0, start - _CONTEXT), end + _CONTEXT
+    part = text[start:end]
+    if len(part) > limit:
+        part = f"{part[: limit // 2]}…{part[-limit // 2 :]}"
+    return "…" * (start > 0) + part.replace("\r", "␍") + "…" * (end < len(text))
+
+
+def address(value: str | bytes, limit: int = 120) -> str:
+    """Format an address or a URL without its password."""
+    return clip(_PASSWORD.sub(rf"\1{MASK}@", as_text(value)), limit)
 
 
 def clip(value: object, limit: int = 120) -> str:

@@ -12,7 +12,7 @@ from coord import aio
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.formatting import encode_params, to_bytes
-from coord.console.masking import clip
+from coord.console.masking import Values, clip
 from coord.errors import UsageError
 
 T = TypeVar("T")
@@ -43,6 +43,7 @@ class PageRequest:
     base: str
     path: str
     peer: str
+    values: Values
 
     @property
     def client(self) -> aio.Client:
@@ -53,14 +54,9 @@ class PageRequest:
     def author(self) -> str:
         """The name of the requester: the cluster user, or else the OS user who runs the console."""
         try:
-            return f"{self.account.user or getpass.getuser()} (console)"
+            return f"{self.client.user or getpass.getuser()} (console)"
         except (KeyError, OSError):  # the user ID has no name, as in some containers
             return "console"
-
-    @property
-    def reveal(self) -> bool:
-        """Whether the user asked to see secrets."""
-        return "reveal" in self.params
 
     def text(self, name: str) -> str:
         """Return a parameter, or an empty string."""
@@ -97,6 +93,11 @@ class PageRequest:
         """Return the URL of a page. Parameters that are too long for a URL are dropped."""
         query = encode_params(params)
         return f"{self.base}/{path}" + (f"?{query}" if 0 < len(query) < _MAX_URL else "")
+
+    @property
+    def target(self) -> str:
+        """The URL of this page, relative to the console."""
+        return self.here().removeprefix(self.base + "/")
 
     def here(self, **changes: object) -> str:
         """Return the URL of this page with some parameters changed, or removed if they are None."""

@@ -15,7 +15,6 @@ from coord.console.account import Account
 
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]")
 IDLE_TIMEOUT: Final = 12 * 3600
-_REVEAL_INTERVAL: Final = 60
 
 RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -36,21 +35,13 @@ class BrowserSession:
     csrf: str = field(default_factory=lambda: secrets.token_urlsafe(32))
     account: Account | None = None
     last_seen: float = field(default_factory=time.monotonic)
-    _revealed: dict[str, float] = field(default_factory=dict)
+    show_values: bool = False
+    revealed: frozenset[bytes] = frozenset()
 
     @property
     def expired(self) -> bool:
         """Whether the session has been idle for too long."""
         return time.monotonic() - self.last_seen > IDLE_TIMEOUT
-
-    def should_log_reveal(self, message: str) -> bool:
-        """Return True at most once a minute for each message, because an open page refreshes every second."""
-        now = time.monotonic()
-        self._revealed = {each: logged for each, logged in self._revealed.items() if now - logged < _REVEAL_INTERVAL}
-        if message in self._revealed:
-            return False
-        self._revealed[message] = now
-        return True
 
 
 def refusal(method: str, headers: Headers, allowed_hosts: Collection[str]) -> str | None:

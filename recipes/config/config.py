@@ -114,7 +114,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             or if the stored values are invalid or lost.
         keep: The number of changes to keep in the history.
         author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
-            and hostname.
+            and hostname. The history also names the client's user.
         id: Identifies this process in percentage rollouts. Defaults to the hostname.
         labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
@@ -533,7 +533,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     async def _apply(self, transform: Transform, timeout: Timeout) -> ConfigChange[T]:
         """Write a change, and wait until `current` reflects it or the timeout expires."""
         deadline = client_deadline(self._client, timeout)
-        update = Update(self._keys, new_metadata(self._author), self._keep, Retrier(self._client._backend, deadline))
+        backend = self._client._backend
+        update = Update(self._keys, new_metadata(self._author, backend.user), self._keep, Retrier(backend, deadline))
         if self._following is not None and not self._followed().follower.has_read:
             # After a data loss, a write before the next read would make the store look like a restored backup.
             await self._wait_until_shown(0, deadline)

@@ -13,7 +13,8 @@ from dataclasses import asdict, dataclass, field
 from coord._core.backend import Backend
 from coord._core.model import KeyValue
 from coord.errors import RevisionNotFound
-from coord.ops import Get
+from coord.ops import Get, Txn
+from coord.recipes._base.actions import with_user
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
@@ -39,8 +40,10 @@ class HistoryEntry:
 
     Attributes:
         revision: The revision at which this state took effect.
-        time: The Unix time on the writer's clock. It is informational and never used for ordering.
-        author: The author of the change; empty for a state that was not written by coord.
+        time: The Unix time on the writer's clock, or 0 for a state that was not written by coord. It is never used for
+            ordering.
+        author: The author of the change, as ``user (author)`` if the writer logged in. Empty for a state that was not
+            written by coord.
         changed: Paths of the changed fields.
         texts: The raw value of every field, by path.
     """
@@ -64,9 +67,10 @@ class ChangeMetadata:
     time: float
 
 
-def new_metadata(author: str | None) -> ChangeMetadata:
+def new_metadata(author: str | None, user: str = "") -> ChangeMetadata:
     """Create the metadata of a new change. The author defaults to this process."""
-    return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {socket.gethostname()}", time.time())
+    author = with_user(user, author or f"pid {os.getpid()} on {socket.gethostname()}")
+    return ChangeMetadata(secrets.token_hex(8), author, time.time())
 
 
 def encode_entry(metadata: ChangeMetadata, changed: Iterable[str], texts: Texts, found_at: int = 0) -> bytes:
@@ -77,7 +81,7 @@ def encode_entry(metadata: ChangeMetadata, changed: Iterable[str], texts: Texts,
     """
     facts = asdict(metadata) | {"time": round(metadata.time, 3), "changed": sorted(changed), "state": dict(texts)}
     if found_at:
-        facts |= {"id": "", "author": "", "found": found_at}
+        facts |= {"id": "", "time": 0, "author": "", "found": found_at}
     return encode_json(facts)
 
 
@@ -99,14 +103,22 @@ def is_written_by(item: KeyValue, metadata: ChangeMetadata) -> bool:
 
 
 async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None) -> tuple[HistoryEntry, ...]:
-    """Read the history, oldest entry first.
+    """Read the history, oldest entry first. It ends with the current state, even if that was written directly.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
-    found = await Retrier(backend, deadline).read(Get(keys.entry_key(0), keys.history_end))
-    kept = [parse_entry(item) for item in found.items if keys.entry_number(item.key)]
-    return tuple(entry for entry in kept if entry is not None)
+    reads = (Get(keys.entry_key(0), keys.history_end), Get(keys.prefix, keys.end))
+    found = await Retrier(backend, deadline).txn(Txn(then=reads))
+    kept = [entry for item in found.range(0).items if keys.entry_number(item.key) and (entry := parse_entry(item))]
+    fields = found.range(1).items
+    texts = keys.field_texts(fields)
+    if changed := changed_fields(kept[-1].texts if kept else {}, texts):
+        # A deletion leaves no revision behind, so such a state is only known to exist now.
+        written = {keys.field_path(item.key): item.mod_revision for item in fields if not item.lease}
+        revision = max(written.get(path, found.header.revision) for path in changed)
+        kept.append(HistoryEntry(revision, 0.0, "", changed, texts))
+    return tuple(kept)
 
 
 def find_entry(history: tuple[HistoryEntry, ...], revision: int) -> HistoryEntry:

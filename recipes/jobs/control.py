@@ -11,6 +11,7 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes._base.records import PARSE_ERRORS
@@ -95,7 +96,7 @@ class AsyncPeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        await self._write(Put(self._keys.paused), timeout)
+        await self._write("pause", Put(self._keys.paused), timeout)
 
     async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume the schedule. As after an outage, the latest missed run is executed if it is still within `grace`.
@@ -103,7 +104,7 @@ class AsyncPeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        await self._write(Delete(self._keys.paused), timeout)
+        await self._write("resume", Delete(self._keys.paused), timeout)
 
     async def run_now(self, *, timeout: Timeout = DEFAULT) -> None:
         """Request one run, even if the job is paused, and return without waiting for it.
@@ -113,10 +114,11 @@ class AsyncPeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        await self._write(Put(self._keys.requested), timeout)
+        await self._write("run", Put(self._keys.requested), timeout)
 
-    async def _write(self, op: Op, timeout: Timeout) -> None:
+    async def _write(self, action: str, op: Op, timeout: Timeout) -> None:
         await run_async(self._client._backend.txn(Txn(then=(op,)), deadline=self._deadline(timeout)))
+        await run_async(record_action(self._client._backend, "job", self.name, action))
 
 
 def describe_schedule(item: KeyValue | None, running_since: float | None) -> tuple[str, float | None, bool]:

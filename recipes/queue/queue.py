@@ -17,6 +17,7 @@ from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, t
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import CoordError, PutIncomplete, QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
@@ -262,6 +263,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             CallTimeout: If the server is unreachable. The queue may have been paused.
         """
         await run_async(self._retrier(timeout).overwrite(self._keys.gate, CLOSED if auto_resume else PAUSED))
+        await self._record("pause")
 
     async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume delivery after `pause`, or open the gate regardless of its condition.
@@ -270,6 +272,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             CallTimeout: If the server is unreachable. The queue may have been resumed.
         """
         await run_async(self._retrier(timeout).overwrite(self._keys.gate, OPEN))
+        await self._record("resume")
 
     async def is_paused(self, *, timeout: Timeout = DEFAULT) -> bool:
         """Return whether delivery is stopped by `pause` or by a closed gate.
@@ -328,7 +331,9 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             CallTimeout: If the timeout expires. Some jobs may have been deleted.
         """
         prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
-        return await run_async(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
+        if count := await run_async(purge_jobs(self._keys, prefixes, self._retrier(timeout))):
+            await self._record("purge-dead" if dead else "purge")
+        return count
 
     async def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that have exhausted their attempts, in queue order.
@@ -344,7 +349,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return await run_async(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=True))
+        return await self._remove_dead(job_id, timeout, revive=True)
 
     async def discard(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
         """Delete a dead job. Return False if there is no such dead job.
@@ -352,7 +357,15 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return await run_async(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=False))
+        return await self._remove_dead(job_id, timeout, revive=False)
+
+    async def _remove_dead(self, job_id: str, timeout: Timeout, *, revive: bool) -> bool:
+        if removed := await run_async(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=revive)):
+            await self._record("retry" if revive else "discard", job_id)
+        return removed
+
+    async def _record(self, action: str, job_id: str = "") -> None:
+        await run_async(record_action(self._client._backend, "queue", self.name, action, job_id))
 
     async def _page(self, prefix: bytes, limit: int, after: str | None, timeout: Timeout) -> JobPage:
         check_int(limit, "limit", minimum=1, maximum=MAX_PAGE_SIZE)

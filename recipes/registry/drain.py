@@ -19,6 +19,7 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Put, Txn
+from coord.recipes._base.actions import record_action, with_user
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.names import check_text
@@ -38,7 +39,7 @@ class Drain:
         instance: The ID or address of the instance; None for the whole service.
         address: The instance's address when it was drained, if known. The drain also applies to this address.
         reason: The reason for the drain.
-        by: The process that added the drain.
+        by: The user, if the client has one, and the process that added the drain.
         since: The Unix time at which the drain was added.
         until: The Unix time at which the drain expires; None if it lasts until it is removed.
     """
@@ -122,7 +123,7 @@ class AsyncDrains(Named):
         ttl = None if duration is None else ttl_seconds(duration)
         backend, deadline = self._client._backend, self._deadline(timeout)
         name, address = await self._resolve(instance, deadline)
-        now, by = time.time(), str(parse_owner(describe_caller(self._client)))
+        now, by = time.time(), with_user(backend.user, str(parse_owner(describe_caller(self._client))))
         drain = Drain(self.name, name, address, reason, by, now, None if ttl is None else now + ttl)
         lease = 0 if ttl is None else await run_async(backend.grant(ttl, deadline=deadline))
         key = self._prefix + (b"" if name is None else quoted("instance", name))
@@ -149,6 +150,7 @@ class AsyncDrains(Named):
         )
         if deletes:
             await run_async(self._client._backend.txn(Txn(then=deletes), deadline=deadline))
+            await run_async(record_action(self._client._backend, "service", self.name, "undrain", name or ""))
         return bool(deletes)
 
     async def list(self, *, timeout: Timeout = DEFAULT) -> builtins.list[Drain]:

@@ -461,7 +461,7 @@ class Client(ClientBase, Recipes):
     @property
     def lease(self) -> Leases:
         """Lease operations: grant, renew, revoke and list."""
-        return Leases(self._caller)
+        return Leases(self._caller, self)
 
     @property
     def auth(self) -> Auth:

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from contextlib import suppress
 
 from coord._client import calls
 from coord._client.caller import AsyncCaller
+from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
+from coord.errors import PermissionDenied
+from coord.recipes._base.client import RecipeClient
 
 
 class AsyncLeases(Checked):
     """Grants, renews and revokes leases: ``lease = await client.lease.grant(10)``."""
 
-    def __init__(self, caller: AsyncCaller) -> None:
+    def __init__(self, caller: AsyncCaller, client: RecipeClient) -> None:
         self._caller = caller
+        self._client = client
 
     async def grant(self, ttl: Duration, *, id: int = 0, timeout: Timeout = DEFAULT) -> LeaseGrant:  # noqa: A002 - etcd's name
         """Grant a lease that expires `ttl` seconds after its last renewal. The server may choose a longer TTL.
@@ -27,15 +33,26 @@ class AsyncLeases(Checked):
         """
         return await self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
 
-    async def revoke(self, lease: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Revoke a lease, which deletes its keys.
+    async def revoke(self, lease: int, *, record: bool = False, timeout: Timeout = DEFAULT) -> None:
+        """Revoke a lease, which deletes its keys. With `record`, the history shows who has broken its locks.
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
             OutcomeUnknown: If no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
+        if not record:
+            await self._caller.run(calls.revoke(lease), timeout)
+            return
+        from coord.recipes._base.actions import read_places, record_action
+
+        backend = self._client._backend
+        places: Sequence[tuple[str, int]] = ()
+        with suppress(PermissionDenied):  # revoking needs only write permission
+            keys = (await self.time_to_live(lease, keys=True, timeout=timeout)).keys
+            places = await run_async(read_places(backend, keys))
         await self._caller.run(calls.revoke(lease), timeout)
+        await run_async(record_action(backend, "lease", f"{lease:x}", "revoke", locks=places))
 
     async def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.

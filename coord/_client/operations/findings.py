@@ -18,6 +18,7 @@ class Finding:
         name: The name of the object; empty for the cluster.
         message: What is wrong.
         advice: How to fix the problem.
+        error: The exception that the application raised, if any. Unlike the other fields, it may quote its data.
     """
 
     severity: Literal["error", "warning", "info"]
@@ -26,3 +27,4 @@ class Finding:
     name: str
     message: str
     advice: str
+    error: str = ""

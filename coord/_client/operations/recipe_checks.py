@@ -54,9 +54,9 @@ def check_job(status: PeriodicJobStatus) -> Iterator[Finding]:
         yield Finding("warning", "periodic-job", "job", name, "no process is running this job", advice)
     last = next((run for run in status.runs if run.outcome is not RunOutcome.RUNNING), None)
     if last is not None and last.outcome is not RunOutcome.DONE:
-        message = f"the last run failed: {last.error or 'its process was lost'}"
+        message = "the last run failed" if last.error else "the last run failed: its process was lost"
         advice = f"Check the log of {last.by}, then run {_command('jobs run', name)}."
-        yield Finding("warning", "periodic-job", "job", name, message, advice)
+        yield Finding("warning", "periodic-job", "job", name, message, advice, last.error)
 
 
 def check_service(name: str, instances: Sequence[Instance]) -> Iterator[Finding]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from coord.console.commands import Command
 from coord.console.formatting import to_bytes
-from coord.console.masking import MASK, clip, preview
+from coord.console.line_endings import restore_line_endings
+from coord.console.masking import MASK, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import ConfigConflict, ConfigInvalid, PermissionDenied, RevisionNotFound, UsageError
 from coord.types import StoredConfig
@@ -30,6 +33,7 @@ async def config(page: PageRequest) -> dict[str, Any]:
     entries = page.paginate(list(zip(history, (None, *history), strict=False))[::-1], "history", 10)
     return {
         "stored": stored,
+        "key_of": partial(_key, page),
         "fields": page.paginate(sorted(item for item in stored.texts.items() if page.matches(item[0]))),
         "history": entries,
         **await _processes(page),
@@ -55,24 +59,28 @@ async def _stored(page: PageRequest) -> StoredConfig:
     return await found.stored()
 
 
+def _key(page: PageRequest, field: str) -> bytes:
+    return page.raw("name").rstrip(b"/") + b"/" + to_bytes(field)
+
+
 def _diff(
     page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], limit: int = 200
 ) -> list[tuple[str, str | None, str | None]]:
-    def show(texts: Mapping[str, str], name: str) -> str | None:
-        return preview(page.text("name") + name, texts[name], limit, reveal=page.reveal) if name in texts else None
-
     changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
-    shown = [(name, show(before, name), show(after, name)) for name in changed[:_MAX_DIFF]]
+    shown = [
+        (name, *page.values.change(_key(page, name), before.get(name), after.get(name), limit))
+        for name in changed[:_MAX_DIFF]
+    ]
     return [*shown, (f"and {len(changed) - _MAX_DIFF:,} more", None, None)] if changed[_MAX_DIFF:] else shown
 
 
 async def _edit(page: PageRequest) -> Prompt:
     stored, name = await _stored(page), page.text("field")
     value = stored.texts.get(name, "")
-    if to_bytes(value).decode("utf-8", "replace") != value:
-        value, hint = "", "The current value is not UTF-8. Enter a new one."
-    elif preview(page.text("name") + name, value, len(value), reveal=page.reveal) == MASK:
+    if not page.values.shows(_key(page, name), value):
         value, hint = "", "The current value is hidden. Enter a new one."
+    elif to_bytes(value).decode("utf-8", "replace") != value or "\0" in value:
+        value, hint = "", "The current value is not text. Enter a new one."
     else:
         hint = "Plain text for strings, JSON for other types."
     withheld = value != stored.texts.get(name, "")  # submitting the empty field would erase the value
@@ -81,32 +89,37 @@ async def _edit(page: PageRequest) -> Prompt:
         f"Edit {clip(name)}" if name else "Add a field",
         "Review change",
         fields=fields if name else [Field("field", "Field", hint="A path, such as db/host.", required=True), *fields],
-        state={"revision": stored.revision},
+        state={"revision": stored.revision, "edited": 1},
         next="save-field",
     )
 
 
 async def _confirm_save(page: PageRequest) -> Prompt:
     stored, prefix, name, value = await _stored(page), page.text("name"), page.text("field"), page.params.get("value")
+    if value is not None and "edited" in page.params:
+        value = restore_line_endings(value, stored.texts.get(name, ""))
     if stored.texts.get(name) == value:
         raise UsageError("the field already has this value")
-    before = {name: stored.texts[name]} if name in stored.texts else {}
-    diff = _diff(page, before, {} if value is None else {name: value}, 5000)
+    key, before = _key(page, name), stored.texts.get(name)
+    if before is None or page.values.shows(key, before):  # the new value is the viewer's own input
+        old, new = replace(page.values, shown=True).change(key, before, value, 5000)
+    else:
+        old, new = MASK, replace(page.values, shown=True).change(key, None, value, 5000)[1]
     below = sorted(path for path in stored.texts if path.startswith(name + "/"))
     command: Command | None = None  # the command line cannot set a field whose name contains "="
     if value is None:
         command = Command("config set", [prefix], [f"--unset={name}"])
-    elif "=" not in name:
-        command = Command("config set", [prefix, f"{name}={diff[0][2]}"])
+    elif "=" not in name and new != MASK:
+        command = Command("config set", [prefix, f"{name}={value}"])
     return Prompt(
         f"Change {clip(prefix)}?",
         "Save",
         text="Running programs pick this up immediately." + " The fields below it are replaced:" * bool(below),
         items=[clip(path) for path in below[:_MAX_DIFF]],
         warning=await _check(page, {name: value}),
-        diff=diff,
+        diff=[(name, old, new)],
         command=command,
-        state={"revision": page.number("revision") or stored.revision},
+        state={"revision": page.number("revision") or stored.revision, "value": value},
     )
 
 
@@ -130,12 +143,16 @@ async def _save(page: PageRequest) -> str:
 
 
 async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
-    found = page.client.config(page.text("name"), author=page.author)
+    found = page.client.config(page.text("name"), author=_author(page))
     await _check(page, texts)
     try:
         return (await found.update_stored(texts, if_revision=page.number("revision"))).revision
     except ConfigConflict as error:
         raise _conflict(error.fields) from error
+
+
+def _author(page: PageRequest) -> str:
+    return "console" if page.client.user else page.author  # the library adds the user
 
 
 def _conflict(fields: Sequence[str]) -> ConfigConflict:
@@ -161,7 +178,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
 
 
 async def _rollback(page: PageRequest) -> str:
-    found = page.client.config(page.text("name"), author=page.author)
+    found = page.client.config(page.text("name"), author=_author(page))
     await _check_rollback(page)
     try:
         await found.rollback(page.number("to"), if_revision=page.number("revision"))

@@ -80,7 +80,7 @@ async def _revoke(page: PageRequest) -> str:
         held = await page.client.get(key)
         if held is None or (held.create_revision, held.lease) != (page.number("fence"), lease):
             raise LeaseNotFound("the holder has already released the lock; nothing was revoked")
-    await page.client.lease.revoke(lease)
+    await page.client.lease.revoke(lease, record=True)
     return f"Revoked lease {lease:x}" + (f" to break {clip(page.text('lock'))}" if key else "")
 
 

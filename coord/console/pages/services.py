@@ -9,7 +9,7 @@ from typing import Any
 
 from coord.console.account import Account
 from coord.console.commands import Command
-from coord.console.masking import clip
+from coord.console.masking import address, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import UsageError
 from coord.types import Instance
@@ -65,7 +65,9 @@ async def service(page: PageRequest) -> dict[str, Any]:
     summaries = await _summaries(page.account)
     instances = summaries[name].instances if summaries and name in summaries else []
     if page.text("q"):
-        instances = [each for each in instances if page.matches(each.id, each.address, each.zone, state_of(each))]
+        instances = [
+            each for each in instances if page.matches(each.id, address(each.address), each.zone, state_of(each))
+        ]
     return {
         "instances": None if summaries is None else page.paginate(instances),
         "drains": page.paginate(drains, "drains", 10),
@@ -77,7 +79,7 @@ async def service(page: PageRequest) -> dict[str, Any]:
 
 
 def _target(page: PageRequest) -> str:
-    name, instance = clip(page.text("name")), clip(page.text("instance"))
+    name, instance = clip(page.text("name")), address(page.text("instance"))
     return f"instance {instance} of {name}" if instance else f"all instances of {name}"
 
 

@@ -10,6 +10,7 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.owner import parse_owner
 from coord.recipes.jobs.control import PeriodicJobStatus, describe_schedule
@@ -69,7 +70,7 @@ class PeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        self._write(Put(self._keys.paused), timeout)
+        self._write("pause", Put(self._keys.paused), timeout)
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume the schedule. As after an outage, the latest missed run is executed if it is still within `grace`.
@@ -77,7 +78,7 @@ class PeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        self._write(Delete(self._keys.paused), timeout)
+        self._write("resume", Delete(self._keys.paused), timeout)
 
     def run_now(self, *, timeout: Timeout = DEFAULT) -> None:
         """Request one run, even if the job is paused, and return without waiting for it.
@@ -87,7 +88,8 @@ class PeriodicJob(Named):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        self._write(Put(self._keys.requested), timeout)
+        self._write("run", Put(self._keys.requested), timeout)
 
-    def _write(self, op: Op, timeout: Timeout) -> None:
+    def _write(self, action: str, op: Op, timeout: Timeout) -> None:
         run_blocking(self._client._backend.txn(Txn(then=(op,)), deadline=self._deadline(timeout)))
+        run_blocking(record_action(self._client._backend, "job", self.name, action))

@@ -17,6 +17,7 @@ from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, t
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import CoordError, PutIncomplete, QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
@@ -258,6 +259,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             CallTimeout: If the server is unreachable. The queue may have been paused.
         """
         run_blocking(self._retrier(timeout).overwrite(self._keys.gate, CLOSED if auto_resume else PAUSED))
+        self._record("pause")
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
         """Resume delivery after `pause`, or open the gate regardless of its condition.
@@ -266,6 +268,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             CallTimeout: If the server is unreachable. The queue may have been resumed.
         """
         run_blocking(self._retrier(timeout).overwrite(self._keys.gate, OPEN))
+        self._record("resume")
 
     def is_paused(self, *, timeout: Timeout = DEFAULT) -> bool:
         """Return whether delivery is stopped by `pause` or by a closed gate.
@@ -324,7 +327,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             CallTimeout: If the timeout expires. Some jobs may have been deleted.
         """
         prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
-        return run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
+        if count := run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout))):
+            self._record("purge-dead" if dead else "purge")
+        return count
 
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that have exhausted their attempts, in queue order.
@@ -340,7 +345,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=True))
+        return self._remove_dead(job_id, timeout, revive=True)
 
     def discard(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
         """Delete a dead job. Return False if there is no such dead job.
@@ -348,7 +353,15 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=False))
+        return self._remove_dead(job_id, timeout, revive=False)
+
+    def _remove_dead(self, job_id: str, timeout: Timeout, *, revive: bool) -> bool:
+        if removed := run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=revive)):
+            self._record("retry" if revive else "discard", job_id)
+        return removed
+
+    def _record(self, action: str, job_id: str = "") -> None:
+        run_blocking(record_action(self._client._backend, "queue", self.name, action, job_id))
 
     def _page(self, prefix: bytes, limit: int, after: str | None, timeout: Timeout) -> JobPage:
         check_int(limit, "limit", minimum=1, maximum=MAX_PAGE_SIZE)

@@ -14,6 +14,7 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Put, Txn
+from coord.recipes._base.actions import record_action, with_user
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.names import check_text
@@ -72,7 +73,7 @@ class Drains(Named):
         ttl = None if duration is None else ttl_seconds(duration)
         backend, deadline = self._client._backend, self._deadline(timeout)
         name, address = self._resolve(instance, deadline)
-        now, by = time.time(), str(parse_owner(describe_caller(self._client)))
+        now, by = time.time(), with_user(backend.user, str(parse_owner(describe_caller(self._client))))
         drain = Drain(self.name, name, address, reason, by, now, None if ttl is None else now + ttl)
         lease = 0 if ttl is None else run_blocking(backend.grant(ttl, deadline=deadline))
         key = self._prefix + (b"" if name is None else quoted("instance", name))
@@ -99,6 +100,7 @@ class Drains(Named):
         )
         if deletes:
             run_blocking(self._client._backend.txn(Txn(then=deletes), deadline=deadline))
+            run_blocking(record_action(self._client._backend, "service", self.name, "undrain", name or ""))
         return bool(deletes)
 
     def list(self, *, timeout: Timeout = DEFAULT) -> builtins.list[Drain]:

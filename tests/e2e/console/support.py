@@ -38,6 +38,7 @@ PAGES = {
 def serve(endpoint: str, *, write: bool = True) -> Iterator[str]:
     """Run `coord ui` and yield the URL that it prints."""
     command = [sys.executable, "-m", "coord", "--endpoints", endpoint, "ui", "--port=0", "--no-browser"]
+    command += ["--show-values"]
     with subprocess.Popen(command + ["--write"] * write, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

@@ -39,7 +39,7 @@ def store(fresh_server) -> Iterator[coord.Client]:
 @contextmanager
 def mounted(store: coord.Client, **options: Any) -> Iterator[TestClient]:
     """A browser that has presented the token to a console mounted at /ops."""
-    console = Console(store.endpoints, write=True, **options)
+    console = Console(store.endpoints, **{"write": True, "show_values": True, **options})
 
     @asynccontextmanager
     async def lifespan(_):
@@ -241,34 +241,6 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
             assert browser.get(path).status_code in (200, 400)
 
 
-def test_secrets_are_masked_until_requested(store):
-    with sample_data(store), mounted(store) as browser:
-        store.put("dsn", "postgres://app:hunter2/b64@db/shop")
-        history = store.range("coord/config/", prefix=True).items[0].name
-        revealing = ["config?name=/shop/", "actions/edit-field?name=/shop/&field=db/password"]
-        revealing += [f"keys?key={key.replace('%', '%25')}" for key in ("/shop/db/password", "dsn", history)]
-        for path in (*PAGES.values(), "tail?q=shop", *revealing):
-            assert "hunter2" not in loaded(browser, path), path
-        for path in revealing:
-            assert "hunter2" in loaded(browser, path + "&reveal=1"), path
-        assert re.search("<textarea[^>]* required", loaded(browser, revealing[1]))
-
-
-def test_every_revealed_secret_is_logged_once(store, caplog):
-    caplog.set_level(logging.INFO, "coord.console.audit")
-    with mounted(store) as browser:
-        for key in ("password", "token", "password"):
-            store.put(key, "hunter2")
-            path = f"keys?padding={'x' * 1000}&key={key}&reveal=1"
-            assert "hunter2" in browser.get(path, headers={"X-Refresh": "1"}).text
-        loaded(browser, "actions/save-field?name=/app/&field=password&value=hunter3&reveal=1")
-    assert re.findall("revealed secrets at (.*)", caplog.text) == [
-        "'keys' (key=password)",
-        "'keys' (key=token)",
-        "'actions/save-field' (name=/app/&field=password)",
-    ]
-
-
 def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, monkeypatch):
     monkeypatch.setattr("coord.console.lock_index.LockIndex.scan", lambda *_: asyncio.Event().wait())
     contend(store, store.lease.grant(600).id, "ledger", "holder", 1)
@@ -382,7 +354,7 @@ def test_commands_contain_no_credentials():
 
 
 def test_a_dialog_offers_no_command_that_would_store_another_value(store):
-    changes = {"a&value=1": True, "password&value=1": False, "a&value=" + "x" * 300: False, "a&value=%1b": False}
+    changes = {"a&value=1": True, "a&value=" + "x" * 300: False, "a&value=%1b": False}
     changes["a%3Db&value=1"] = False
     with mounted(store) as browser:
         for change, offered in changes.items():

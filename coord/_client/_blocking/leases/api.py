@@ -4,19 +4,25 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from contextlib import suppress
 
 from coord._client import calls
 from coord._client._blocking.caller import Caller
+from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
+from coord.errors import PermissionDenied
+from coord.recipes._base.client import RecipeClient
 
 
 class Leases(Checked):
     """Grants, renews and revokes leases: ``lease = client.lease.grant(10)``."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, client: RecipeClient) -> None:
         self._caller = caller
+        self._client = client
 
     def grant(self, ttl: Duration, *, id: int = 0, timeout: Timeout = DEFAULT) -> LeaseGrant:  # noqa: A002 - etcd's name
         """Grant a lease that expires `ttl` seconds after its last renewal. The server may choose a longer TTL.
@@ -28,15 +34,26 @@ class Leases(Checked):
         """
         return self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
 
-    def revoke(self, lease: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Revoke a lease, which deletes its keys.
+    def revoke(self, lease: int, *, record: bool = False, timeout: Timeout = DEFAULT) -> None:
+        """Revoke a lease, which deletes its keys. With `record`, the history shows who has broken its locks.
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
             OutcomeUnknown: If no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
+        if not record:
+            self._caller.run(calls.revoke(lease), timeout)
+            return
+        from coord.recipes._base.actions import read_places, record_action
+
+        backend = self._client._backend
+        places: Sequence[tuple[str, int]] = ()
+        with suppress(PermissionDenied):  # revoking needs only write permission
+            keys = (self.time_to_live(lease, keys=True, timeout=timeout)).keys
+            places = run_blocking(read_places(backend, keys))
         self._caller.run(calls.revoke(lease), timeout)
+        run_blocking(record_action(backend, "lease", f"{lease:x}", "revoke", locks=places))
 
     def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.

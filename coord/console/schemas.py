@@ -1,0 +1,97 @@
+"""Classifies stored values by the configuration schemas that processes publish. Schemas are untrusted."""
+
+from __future__ import annotations
+
+import json
+import operator
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+from coord.types import KeyValue
+
+SCHEMAS: Final = b"coord/config-schemas/"
+
+_HISTORY: Final = b"coord/config/"
+_MAX_SCHEMAS: Final = 1000
+_MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+_TYPES: Final = {"integer": (int,), "number": (int, float), "boolean": (bool,)}
+_LIMITS: Final = {
+    "minimum": operator.ge,
+    "exclusiveMinimum": operator.gt,
+    "maximum": operator.le,
+    "exclusiveMaximum": operator.lt,
+}
+
+
+class SchemaIndex:
+    """The schemas that the console has seen. They are kept after their processes end, so a secret stays marked."""
+
+    def __init__(self) -> None:
+        self._schemas: dict[bytes, tuple[bytes, Any]] = {}
+
+    def add(self, item: KeyValue) -> None:
+        """Record a key if it is a schema."""
+        if item.key.startswith(SCHEMAS):
+            with suppress(*_MALFORMED):
+                self._schemas[item.key] = (_prefix_in(item.key, SCHEMAS), json.loads(item.value))
+            if len(self._schemas) > _MAX_SCHEMAS:
+                del self._schemas[next(iter(self._schemas))]
+
+    def is_secret(self, key: bytes) -> bool:
+        """Return whether any schema marks the value of a key, or a part of it, as secret."""
+        if key.startswith(_HISTORY):  # an entry contains all fields
+            key = _prefix_in(key, _HISTORY) + b"/rollout"
+        return any(_has_secret(field) for field in self._fields(key))
+
+    def is_plain(self, key: bytes, text: str) -> bool:
+        """Return whether all schemas that know a field accept the text as a number, a boolean or an enumeration."""
+        with suppress(*_MALFORMED):
+            fields = [field for field in self._fields(key) if field]
+            return bool(fields) and all(_accepts(field, text) for field in fields)
+        return False
+
+    def _fields(self, key: bytes) -> Iterator[Any]:
+        for prefix, schema in self._schemas.values():
+            if key.startswith(prefix):
+                with suppress(*_MALFORMED):
+                    yield _field(schema, key.removeprefix(prefix).decode(errors="replace"))
+
+
+def _prefix_in(key: bytes, root: bytes) -> bytes:
+    return unquote_to_bytes(key.removeprefix(root).partition(b"/")[0])
+
+
+def _field(schema: Any, path: str) -> Any:
+    """Return the schema of a field, or of the secret that contains it. A rollout can contain any field."""
+    for name in () if path == "/rollout" else path.split("/"):
+        if not schema or schema.get("writeOnly"):
+            break
+        if "anyOf" in schema and schema["anyOf"][1:] != [{"type": "null"}]:
+            return {"writeOnly": _has_secret(schema)}
+        parent = schema.get("anyOf", [schema])[0]
+        digest = blake2b(name.encode(), digest_size=8).hexdigest()
+        other = parent.get("x-entries", {}).get(digest, parent.get("additionalProperties"))
+        schema = parent.get("properties", {}).get(name, other)
+    return schema
+
+
+def _has_secret(schema: Any) -> bool:
+    with suppress(RecursionError):
+        return '"writeOnly": true' in json.dumps(schema)
+    return True
+
+
+def _accepts(schema: Any, text: str) -> bool:
+    if "anyOf" in schema:
+        return any(_accepts(each, text) for each in schema["anyOf"])
+    if "enum" in schema:
+        return any(text in (each, json.dumps(each)) for each in schema["enum"])
+    try:
+        value = json.loads(text.lower())
+    except ValueError:
+        return False
+    limits = (holds(value, schema[name]) for name, holds in _LIMITS.items() if name in schema)
+    return type(value) in _TYPES.get(schema.get("type"), ()) and all(limits)

@@ -1,0 +1,113 @@
+"""Records of operators' actions whose own keys name neither a user nor a time, such as a pause or a revocation.
+
+A record is written after its action has succeeded, so its revision is later. Clients write these records, and any user
+with write permission can forge or delete them.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+import socket
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from coord._core.backend import Backend
+from coord._core.keys import as_text
+from coord._core.model import KeyValue
+from coord.errors import CoordError
+from coord.ops import Delete, Get, Order, Put, Target, Txn
+from coord.recipes._base.keys import ROOT, all_of, looks_like_place, place_in
+from coord.recipes._base.records import encode_json, none_if_invalid
+
+logger = logging.getLogger("coord.actions")
+
+ACTIONS_PREFIX: Final = ROOT + b"actions/"
+KEPT_ACTIONS: Final = 1000
+
+_BATCH: Final = 100  # etcd allows 128 operations in a transaction
+_TIMEOUT_SECONDS: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorAction:
+    """One recorded action.
+
+    Attributes:
+        time: The Unix time on the client's clock.
+        user: The user with which the client logs in; empty if there is none.
+        host: The client's hostname.
+        pid: The client's process ID.
+        kind: "queue", "job" (a periodic job), "service" or "lease".
+        name: The name of that object. For a lease, its ID in hex.
+        action: For a queue: "pause", "resume", "purge", "purge-dead", "retry" or "discard". For a job: "pause",
+            "resume" or "run". For a service: "undrain". For a lease: "revoke".
+        target: The job ID or the instance, if the action has one.
+        locks: For a lease, the name and fencing token of each place that it had in a lock or an election.
+    """
+
+    time: float
+    user: str
+    host: str
+    pid: int
+    kind: str
+    name: str
+    action: str
+    target: str = ""
+    locks: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def author(self) -> str:
+        """The user and the process, for display."""
+        return with_user(self.user, f"pid {self.pid} on {self.host}")
+
+
+def with_user(user: str, author: str) -> str:
+    """Combine a user with an author. The user comes first, because the author is arbitrary text."""
+    return f"{user} ({author})" if user else author
+
+
+async def record_action(
+    backend: Backend, kind: str, name: str, action: str, target: str = "", locks: Sequence[tuple[str, int]] = ()
+) -> None:
+    """Store a record and delete the oldest ones. This never raises `CoordError`, since the action has succeeded."""
+    process = (socket.gethostname(), os.getpid())
+    record = OperatorAction(round(time.time(), 3), backend.user, *process, kind, name, action, target, tuple(locks))
+    put = Put(ACTIONS_PREFIX + secrets.token_hex(8).encode(), encode_json(asdict(record)))
+    start, end = all_of(ACTIONS_PREFIX)
+    deadline = backend.now() + _TIMEOUT_SECONDS
+    try:
+        count = (await backend.txn(Txn(then=(put, Get(start, end, count_only=True))), deadline=deadline)).range(1).count
+        if count > KEPT_ACTIONS:
+            request = Get(start, end, limit=_BATCH, order=Order.ASCEND, target=Target.MOD, keys_only=True)
+            oldest = (await backend.range(request, deadline=deadline)).items
+            await backend.txn(Txn(then=tuple(Delete(item.key) for item in oldest)), deadline=deadline)
+    except CoordError as error:
+        logger.info("%s of %s %r may not have been recorded: %s", action, kind, name, error)
+
+
+async def read_places(backend: Backend, keys: Sequence[bytes]) -> list[tuple[str, int]]:
+    """Return the lock name and fencing token of the contenders among these keys, as far as they can be read."""
+    reads = tuple(Get(key) for key in keys if looks_like_place(key.rpartition(b"/")[2]))[:_BATCH]
+    try:
+        found = await backend.txn(Txn(then=reads), deadline=backend.now() + _TIMEOUT_SECONDS)
+    except CoordError as error:
+        logger.info("the locks of a lease cannot be recorded: %s", error)
+        return []
+    items = [item for position in range(len(reads)) for item in found.range(position).items]
+    return [(as_text(place.name), item.create_revision) for item in items if (place := place_in(item))]
+
+
+@none_if_invalid
+def parse_action(item: KeyValue) -> OperatorAction | None:
+    """Parse a stored record; return None if it is invalid."""
+    fields = json.loads(item.value)
+    user, host, kind, name, action, target = (
+        str(fields[each]) for each in ("user", "host", "kind", "name", "action", "target")
+    )
+    locks = tuple((str(lock), int(fence)) for lock, fence in fields["locks"])
+    return OperatorAction(float(fields["time"]), user, host, int(fields["pid"]), kind, name, action, target, locks)

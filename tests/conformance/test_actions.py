@@ -1,0 +1,55 @@
+"""Records of operators' actions name the user, are bounded, and never fail an action."""
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+import coord
+from coord.types import Access
+
+
+@pytest.fixture
+def root(fresh_server) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server().endpoint, user="root", password="secret") as client:
+        for user in ("root", "ana"):
+            client.auth.add_user(user, "secret")
+            client.auth.add_role(user)
+            client.auth.grant_role(user, user)
+        client.auth.grant("ana", "coord/queues/", prefix=True, access=Access.READWRITE)
+        client.auth.enable()
+        yield client
+
+
+def records(client: coord.Client) -> list[dict[str, object]]:
+    items = client.range("coord/actions/", prefix=True).items
+    return [json.loads(item.value) for item in sorted(items, key=lambda item: item.mod_revision)]
+
+
+def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client) -> None:
+    root.config("/app/", author="ana").update_stored({"level": "1"})
+    assert root.config("/app/").history()[-1].author == "root (ana)"
+    assert root.drains("web").add("a:1", reason="update").by.startswith("root (")
+    root.drains("web").remove("a:1")
+    root.periodic_job("backup").run_now()
+    root.queue("mail").pause()
+    lease = root.lease.grant(60).id
+    fence = root.put(f"invoices/{lease:x}", lease=lease).revision
+    root.lease.revoke(lease, record=True)
+    with coord.connect(root.endpoints, user="ana", password="secret") as ana:
+        ana.queue("mail").resume()
+    assert not root.queue("mail").is_paused()
+    assert [(each["user"], each["action"], each["name"], each["target"], each["locks"]) for each in records(root)] == [
+        ("root", "undrain", "web", "a:1", []),
+        ("root", "run", "backup", "", []),
+        ("root", "pause", "mail", "", []),
+        ("root", "revoke", f"{lease:x}", "", [["invoices", fence]]),
+    ]
+
+
+def test_the_oldest_records_are_deleted(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes._base.actions.KEPT_ACTIONS", 3)
+    monkeypatch.setattr("coord.recipes._base.actions._BATCH", 2)
+    for name in "abcdef":
+        client.periodic_job(name).pause()
+    assert [each["name"] for each in records(client)] == ["e", "f"]
