@@ -105,7 +105,9 @@ class TokenBucket(ChangeLog[BucketState]):
         if not (delay := await self.take(tokens, options.retrier(self._backend).request_deadline)):
             return
         self._check_delay(delay, options)
-        queue = WaitQueue(self._backend, lock_rules(self._key + b"/line")._replace(name=self._name))
+        # One queue for each rate, because its head may sleep for hours after the rate has been raised.
+        line = b"%s/line/%r" % (self._key, self._rate.per_second)
+        queue = WaitQueue(self._backend, lock_rules(line)._replace(name=self._name))
         try:
             turn = await queue.take(b"", options, Turn)
         except LockTimeout:
@@ -268,7 +270,7 @@ class AsyncRateLimit(Named):
         return await run_async(self._bucket().available(self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Refill the bucket.
+        """Refill the bucket. Callers that are already waiting are not woken early.
 
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.

@@ -90,7 +90,7 @@ class RateLimit(Named):
         return run_blocking(self._bucket().available(self._deadline(timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Refill the bucket.
+        """Refill the bucket. Callers that are already waiting are not woken early.
 
         Raises:
             CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.

@@ -131,6 +131,9 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     def _scopes(self) -> Collection[bytes]:
         return (permits_of(self._key),)
 
+    def _capacity(self) -> int:
+        return self.value // self._demand.permits
+
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self._demand)
 

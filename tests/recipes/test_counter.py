@@ -7,6 +7,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds, UsageError
 from coord.ops import Get
+from coord.recipes._base.change_log import CACHED_NAMES
 from coord.recipes._blocking.counter import Counter
 from coord.recipes.counter import StoredCounter
 from tests.recipes.faults import lose_responses, place_with_wall_clock
@@ -87,6 +88,15 @@ def test_each_pending_change_keeps_its_own_bounds() -> None:
     assert not low.compare_and_set(5, 0)
     assert high.compare_and_set(6, 7)
     assert place.server.keys(NUMBER) == [NUMBER]
+
+
+def test_a_client_does_not_overwrite_a_pending_change_that_it_has_forgotten() -> None:
+    place = Place()
+    client = place.client()
+    assert [Counter(place.client(), "stock").add(), Counter(client, "stock").add(10)] == [1, 11]
+    for user in range(CACHED_NAMES):
+        Counter(client, f"user/{user}").get()
+    assert Counter(client, "stock").add(100) == 111
 
 
 def test_a_lost_response_is_recovered_although_others_have_folded_the_change() -> None:

@@ -113,6 +113,27 @@ def test_a_changed_rate_applies_immediately_and_refills_nothing(place: Place, wa
         assert fast.try_acquire()
 
 
+def test_a_waiter_with_the_old_rate_does_not_delay_one_with_the_new_rate(place: Place, wall: Wall) -> None:
+    def raised() -> None:
+        RateLimit(place.client(), "mails", 1).acquire(timeout=2)
+
+    old = place.client()
+    mails = RateLimit(old, "mails", 1, per="1m")
+    mails.acquire()
+    old.while_waiting.append(raised)
+    mails.acquire()
+    assert not old.while_waiting
+
+
+def test_a_bucket_that_is_emptied_late_keeps_its_keys_until_it_is_full(place: Place, wall: Wall) -> None:
+    mails = RateLimit(place.client(), "mails", 10, per="10h")
+    for tokens, hours in ((1, 9), (10, 4)):
+        assert mails.try_acquire(tokens)
+        place.clock.advance(hours * 3600)
+        place.server.expire()
+    assert mails.available() == pytest.approx(4)
+
+
 def test_a_lowered_rate_keeps_the_bucket_from_expiring(place: Place, wall: Wall) -> None:
     slow = RateLimit(place.client(), "mails", 10, per="10h")
     assert RateLimit(place.client(), "mails", 10).try_acquire(10)

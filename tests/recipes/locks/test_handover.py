@@ -62,6 +62,17 @@ def test_a_lost_response_is_recovered(applied: bool) -> None:
     assert Adoption(client, token).acquire().release()
 
 
+def test_an_adoption_that_is_overtaken_after_its_read_fails() -> None:
+    place = Place()
+    slow, fast = place.client(), place.client()
+    token = Lock(fast, "stock").acquire().detach(ttl=60)
+    winner = Adoption(fast, token)
+    lose_responses(slow, False, then=winner.acquire)
+    with pytest.raises(LockLost, match="already been adopted"):
+        Adoption(slow, token).acquire()
+    assert winner.release()
+
+
 def test_an_unknown_outcome_frees_the_lock() -> None:
     client = Place().client()
     held = Lock(client, "stock").acquire()

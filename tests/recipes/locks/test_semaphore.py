@@ -41,6 +41,14 @@ def test_requests() -> None:
     assert len(waiter.requests) == 3  # a claim, a read after the wait, and a release
 
 
+def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytest.LogCaptureFixture) -> None:
+    place = Place()
+    pool = Semaphore(place.client(), "pool", 2)
+    with pool, Semaphore(place.client(), "pool", 2):
+        assert pool.acquire(timeout=4) is False
+    assert not caplog.messages
+
+
 def test_each_caller_enters_within_its_own_limit() -> None:
     client = Place().client()
     with Semaphore(client, "pool", 3, permits=2), Semaphore(client, "pool", 3):
