@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from coord._client._blocking.watch import Watch
     from coord._client.auth import AsyncAuth
     from coord._client.client import AsyncClient, AsyncClientTxn
+    from coord._client.history.result import EventHistory, HistoryStart, Tenure
     from coord._client.leases.api import AsyncLeases
     from coord._client.leases.session import Session
     from coord._client.maintenance import AsyncMaintenance
@@ -46,10 +47,12 @@ if TYPE_CHECKING:
     )
     from coord._core.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn
     from coord.recipes._base.client import Background
+    from coord.recipes._base.events import HistoryEvent
     from coord.recipes._base.fencing import AsyncFencedTxn
     from coord.recipes._base.guard import AsyncGuard, AsyncGuardEvent
     from coord.recipes._base.members import ChangeKind
     from coord.recipes._base.owner import OwnerInfo
+    from coord.recipes._base.processes import ProcessInfo
     from coord.recipes._base.snapshot import RangeSnapshot
     from coord.recipes._blocking._base.fencing import FencedTxn
     from coord.recipes._blocking._base.guard import Guard, GuardEvent
@@ -241,6 +244,7 @@ if TYPE_CHECKING:
         "Duration",
         "Election",
         "Event",
+        "EventHistory",
         "EventKind",
         "Every",
         "FencedTxn",
@@ -251,6 +255,8 @@ if TYPE_CHECKING:
         "Header",
         "Health",
         "HistoryEntry",
+        "HistoryEvent",
+        "HistoryStart",
         "IdSequence",
         "Instance",
         "InstanceChange",
@@ -305,6 +311,7 @@ if TYPE_CHECKING:
         "PeriodicJobStatus",
         "Permission",
         "Permit",
+        "ProcessInfo",
         "ProcessStatus",
         "Progress",
         "ProgressPart",
@@ -340,6 +347,7 @@ if TYPE_CHECKING:
         "StoredConfig",
         "Subscription",
         "Target",
+        "Tenure",
         "Timeout",
         "Tls",
         "Topic",

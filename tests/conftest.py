@@ -21,6 +21,10 @@ _prefixes = itertools.count()
 settings.register_profile("unhurried", deadline=None)  # a busy machine is slow but still correct
 settings.load_profile("unhurried")
 
+# The process key is written in the background, so it would race with every test that counts keys, revisions or
+# requests, or that drops the next response. Tests turn it on with the `process_keys` fixture.
+os.environ.setdefault("COORD_PROCESS_KEY", "0")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -128,6 +132,12 @@ def _forget_default_client() -> Iterator[None]:
         vars(sync)["_default"] = None
         sync.configured.clear()
         sync.publish()
+
+
+@pytest.fixture
+def process_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let clients and subprocesses that are created from now on write their process keys, as they do by default."""
+    monkeypatch.delenv("COORD_PROCESS_KEY", raising=False)
 
 
 @pytest.fixture

@@ -35,6 +35,7 @@ from coord._core.misuse import Checked
 from coord._core.model import (
     DEFAULT,
     ClusterMember,
+    Default,
     DeleteResult,
     Health,
     KeyValue,
@@ -44,11 +45,12 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import span
+from coord._core.process_key import PROCESSES
 from coord._core.shared_leases import forget_shared_leases, shared_lease
 from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
 from coord._wire.watch import WatchSpec
-from coord.errors import LeaseNotFound, UsageError
+from coord.errors import LeaseNotFound, PermissionDenied, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import client_deadline
 from coord.recipes._methods import AsyncRecipes
@@ -59,9 +61,14 @@ SESSION_TTL: Final = 10.0
 PAGE_SIZE: Final = 1000
 """Default page size for `scan`. A page usually stays well under a megabyte and 10 ms of server time."""
 
+HISTORY_SECONDS: Final = 60.0
+"""Default timeout for each step of a replay. A server sends nothing while it skips unrelated revisions."""
+
 if TYPE_CHECKING:
+    from coord._client.history.result import EventHistory
     from coord._client.operations.findings import Finding
     from coord._client.operations.inventory import Inventory
+    from coord.recipes._base.processes import ProcessInfo
     from coord.recipes.locks.graph import LockGraph
 
 
@@ -472,6 +479,94 @@ class AsyncClient(ClientBase, AsyncRecipes):
             ClosedError: If the client was closed.
         """
         return self._background(health_listener(self._history.monitor, callback), name="listener").end
+
+    # --- the history
+
+    async def history(
+        self,
+        name: str | bytes | None = None,
+        *,
+        max_revisions: int | Default | None = DEFAULT,
+        on_progress: Callable[[int, int], object] | None = None,
+        timeout: Timeout = HISTORY_SECONDS,
+    ) -> EventHistory:
+        """Return what has happened to locks and other recipes, by replaying the revisions that the store still has.
+
+        Provisional: this method and its result may change in a minor release.
+
+        Args:
+            name: A lock, election, service, configuration, queue or periodic job. Keys that the user may not read are
+                skipped. None selects everything, and requires permission to read the whole namespace.
+            max_revisions: How far to go back: by default 100,000 revisions for one name and 20,000 for everything. None
+                goes back to the last compaction. etcd delays writes during a replay, for longer the older its start is.
+            on_progress: Called with the number of revisions that have been read, and their total.
+            timeout: How long to wait for each step.
+
+        Raises:
+            UsageError: If the name is empty, or `max_revisions` is not positive.
+            PermissionDenied: If the user may read none of the keys.
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+
+        Example:
+            >>> import coord
+            >>> async with coord.aio.connect("memory://") as client, client.lock("invoices"):
+            ...     [event.action for event in (await client.history("invoices")).events]
+            ['requested', 'acquired']
+        """
+        from coord._client.history.replay import async_replay
+        from coord._client.history.scope import Scope
+
+        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
+        return await async_replay(self._connection, scope, max_revisions, on_progress)
+
+    async def follow_history(
+        self, name: str | bytes | None = None, *, after: int = 0, timeout: Timeout = DEFAULT
+    ) -> AsyncIterator[EventHistory]:
+        """Iterate over the history as it happens. Provisional: this method may change in a minor release.
+
+        It yields consecutive parts, several per second and often without events, so the loop can be left at any time.
+        Events that are seen within a second have exact times. The iteration survives outages. If revisions were
+        compacted before they could be read, it reports an event with the action "gap".
+
+        Args:
+            name: As for `history`.
+            after: Continue after this revision, such as the `revision` of an earlier result. 0 starts now.
+            timeout: How long to wait for each request.
+
+        Raises:
+            UsageError: If the name is empty, or the store has not reached `after`.
+            PermissionDenied: If the user may read none of the keys.
+            CallTimeout, Unavailable: If the server is unreachable at the start.
+            RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord._client.history.follow import Follower
+        from coord._client.history.scope import Scope
+
+        check_int(after, "after", minimum=0)
+        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
+        follower = Follower(self._backend, scope, after)
+        try:
+            yield await run_async(follower.open())
+            while True:
+                yield await run_async(follower.next())
+        finally:
+            follower.close()
+
+    async def processes(self, *, timeout: Timeout = DEFAULT) -> dict[int, ProcessInfo]:
+        """Return the process behind each session lease, by lease ID. Provisional, like `history`.
+
+        A process is missing if it has turned its process key off or may not write it. The result is empty if this user
+        may not read those keys.
+
+        Raises:
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord.recipes._base.processes import parse_processes
+
+        try:
+            return parse_processes((await self.range(PROCESSES, prefix=True, timeout=timeout)).items)
+        except PermissionDenied:
+            return {}
 
     # --- the cluster
 

@@ -118,11 +118,12 @@ async def read_schemas(retrier: Retrier, prefix: bytes) -> Published:
 
 
 def _parse_reports(items: Iterable[KeyValue]) -> tuple[ProcessStatus, ...]:
-    return tuple(sorted(filter(None, map(_parse_report, items)), key=lambda report: report.name))
+    return tuple(sorted(filter(None, map(parse_report, items)), key=lambda report: report.name))
 
 
 @none_if_invalid
-def _parse_report(item: KeyValue) -> ProcessStatus | None:
+def parse_report(item: KeyValue) -> ProcessStatus | None:
+    """Parse a stored report, or return None if it is invalid."""
     facts = json.loads(item.value)
     name, error, schema = (str(facts[each]) for each in ("name", "error", "schema"))
     kept = tuple(map(str, facts["kept"]))

@@ -18,11 +18,13 @@ from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.key_checks import KeyChecker
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession, Phase
-from coord._client.leases.requests import KeeperContext, Request, Revoke
+from coord._client.leases.requests import Commit, KeeperContext, Request, Revoke
 from coord._core.clock import now as system_clock
 from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
+from coord._core.process_key import put_process_key
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
+from coord.ops import Txn
 
 logger = logging.getLogger("coord.keeper")
 
@@ -56,6 +58,7 @@ class Keeper:
         lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
         log: Runs a logging call; see `KeeperContext`.
+        process_keys: Whether to write a process key for each lease.
 
     Attributes:
         ledger: The client's tickets.
@@ -71,7 +74,9 @@ class Keeper:
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
         log: Callable[[Callable[[], None]], None] = operator.call,
+        process_keys: bool = False,
     ) -> None:
+        self._process_keys = process_keys
         self._context = KeeperContext(clock, wake, on_lease_lost, log)
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
@@ -210,6 +215,7 @@ class Keeper:
         """Run pending callbacks and return the requests that are due."""
         requests: list[Request] = []
         self._run_commands()
+        self._write_process_keys(now, requests)
         self._poll_declarations(now, requests)
         self._end_unneeded_while_closing(now)
         self._retire_idle_sessions(now)
@@ -322,6 +328,14 @@ class Keeper:
         idle = [each for each in live if not (each in needed or each.pinned or each.awaited)]
         for session in sorted(idle, key=lambda each: each.used)[:-IDLE_SESSIONS]:
             session.retire(now - IDLE_SECONDS, now)
+
+    def _write_process_keys(self, now: float, requests: list[Request]) -> None:
+        """Name this process on each new lease. Nothing depends on the key, so there is one attempt and no error."""
+        for session in self._sessions if self._process_keys else ():
+            if session.phase is Phase.LIVE and not session.named:
+                session.named = True
+                txn = Txn(then=(put_process_key(session.lease),))
+                requests.append(Commit(lambda *_: None, now, now + CALL_SECONDS, txn))
 
     def _lacks_session(self, declaration: Declaration) -> bool:
         """Return whether the declaration needs a session and has not requested one yet."""

@@ -58,6 +58,7 @@ class LeaseSession:
         check_due: Whether the keys of this session should be checked; see `coord._client.leases.key_checks`.
         used: When the session was last handed to a caller.
         pinned: Whether the application knows the lease, and may have attached keys of its own.
+        named: Whether the keeper has sent the process key of this lease.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class LeaseSession:
         self.bound = bound
         self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
-        self.check_due = self.pinned = self._retiring = False
+        self.check_due = self.pinned = self.named = self._retiring = False
         self.used = now
         self.phase = Phase.REQUESTED
         self.ttl = float(requested_ttl)

@@ -116,7 +116,7 @@ class Revoke(Request):
 
 @dataclass(slots=True, eq=False)
 class Commit(Request):
-    """Commit `txn`: the deletion of tickets, or the put or deletion of a declared key.
+    """Commit `txn`: the deletion of tickets, the put or deletion of a declared key, or the put of a process key.
 
     The result is a `coord._core.model.TxnResult`.
     """

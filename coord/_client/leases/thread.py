@@ -25,6 +25,7 @@ from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
 from coord._client.leases.sender import RequestSender, Revive
 from coord._client.settings import Settings
 from coord._core import clock, fork
+from coord._core.process_key import process_keys_enabled
 from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
 from coord._core.waiting import OneShotEvent
 from coord._system import exits
@@ -67,7 +68,9 @@ class KeeperThread:
         self._waker = Waker()
         self.ended = OneShotEvent()
         on_lease_lost = self._history.monitor.lease_lost
-        self.keeper = Keeper(wake=self._waker.post, on_lease_lost=on_lease_lost, log=_log_in_thread)
+        self.keeper = Keeper(
+            wake=self._waker.post, on_lease_lost=on_lease_lost, log=_log_in_thread, process_keys=process_keys_enabled()
+        )
         self._started: list[threading.Thread] = []  # only the first one runs the loop
         self._thread: threading.Thread | None = None
 

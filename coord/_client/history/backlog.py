@@ -1,0 +1,128 @@
+"""Reads all changes to some key ranges between two revisions.
+
+A watch does not say when it has caught up, except in response to a progress request. Servers ignore that request while
+any watcher on the stream lags or starts in the future, so a replay cannot share the client's watch stream.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from coord._client import calls
+from coord._client.connection.connection import AsyncConnection, AsyncStream, StreamEnded
+from coord._client.history.decoding import essentials, revision_of
+from coord._client.history.scope import KeyRange
+from coord._core import clock
+from coord._core.model import WatchEvent
+from coord._wire import methods, rpc_pb2, status, statuses
+from coord._wire.watch import WatchSpec, create_request, read_events
+from coord.errors import CallTimeout, PermissionDenied, Unavailable
+
+ASK_SECONDS: Final = 0.05
+
+_FIRST_RELIABLE: Final = {(3, 4): 31, (3, 5): 13}
+"""Earlier patch releases of etcd may respond to a progress request before they have sent the events."""
+
+_QUIET_SECONDS: Final = 1.0
+_QUIET_SECONDS_PER_REVISION: Final = 1e-5  # etcd sends nothing while it reads, which takes a quarter of this
+
+
+def quiet_seconds(version: str, revisions: int) -> float:
+    """Return for how long a server of this version must also have sent no events before a replay is complete."""
+    major, minor, patch, *_ = (*map(int, re.findall(r"\d+", version)), 0, 0, 0)
+    is_reliable = patch >= _FIRST_RELIABLE.get((major, minor), 0)
+    return 0.0 if is_reliable else _QUIET_SECONDS + revisions * _QUIET_SECONDS_PER_REVISION
+
+
+class AsyncBacklog:
+    """One replay of the revisions after `after`, up to and including `until`.
+
+    Args:
+        connection: The connection on which to open the stream.
+        namespace: The client's namespace.
+        after: The revision before the first one.
+        until: The last revision.
+        silence: How many seconds the server may send nothing; None for no limit.
+    """
+
+    def __init__(
+        self, connection: AsyncConnection, namespace: bytes, after: int, until: int, silence: float | None
+    ) -> None:
+        self._connection = connection
+        self._namespace = namespace
+        self._after = after
+        self._until = until
+        self._silence = silence
+        self._changes: list[WatchEvent] = []
+        self._reached: dict[int, int] = {}  # by watcher
+
+    async def read(self, ranges: Sequence[KeyRange], on_progress: Callable[[int], None]) -> list[WatchEvent]:
+        """Return the changes in order of revision.
+
+        Raises:
+            Compacted: If the revisions were compacted in the meantime.
+            CallTimeout, Unavailable, RequestRefused, ClosedError.
+        """
+        if self._after >= self._until:
+            return []
+        quiet = quiet_seconds(await self._version(), self._until - self._after)
+        stream = await self._connection.open_stream(methods.WATCH, deadline=self._deadline())
+        try:
+            # Sent together, so that etcd serves all of them with one pass over its revisions.
+            for keys in ranges:
+                stream.send(create_request(WatchSpec(*keys), self._after + 1, self._namespace))
+            await self._receive(stream, len(ranges), quiet, on_progress)
+        except StreamEnded:
+            raise Unavailable("the server ended the watch stream during a replay") from None
+        finally:
+            stream.cancel()
+        return sorted(self._changes, key=revision_of)
+
+    async def _receive(
+        self, stream: AsyncStream, watchers: int, quiet: float, on_progress: Callable[[int], None]
+    ) -> None:
+        deadline, ask_at, quiet_at = self._deadline(), 0.0, clock.now() + quiet
+        while len(self._reached) < watchers or min(self._reached.values()) < self._until:
+            if len(self._reached) == watchers and clock.now() >= max(ask_at, quiet_at):
+                stream.send(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
+                ask_at = clock.now() + ASK_SECONDS
+            reply: rpc_pb2.WatchResponse | None = await stream.receive(clock.now() + ASK_SECONDS)
+            if reply is None:
+                if deadline is not None and clock.now() > deadline:
+                    raise CallTimeout(f"the server did not continue the replay for {self._silence:g} s")
+            elif reply.canceled:
+                raise _cancellation(reply)
+            elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
+                on_progress(self._add(reply))
+                deadline, quiet_at = self._deadline(), clock.now() + quiet
+            elif reply.watch_id == -1 and reply.header.revision >= self._until and clock.now() >= quiet_at:
+                return
+
+    def _add(self, reply: rpc_pb2.WatchResponse) -> int:
+        """Keep the changes in a reply, and return the last revision among them."""
+        reached = self._after
+        for batch in read_events(reply, self._namespace):
+            reached = batch.revision
+            if reached <= self._until:
+                self._changes += essentials(batch.events)
+        self._reached[reply.watch_id] = reached
+        return min(max(self._reached.values()), self._until)
+
+    def _deadline(self) -> float | None:
+        return None if self._silence is None else clock.now() + self._silence
+
+    async def _version(self) -> str:
+        try:
+            return (await self._connection.unary(calls.status(""), deadline=self._deadline())).version
+        except PermissionDenied:  # only recent releases restrict this call
+            return ""
+
+
+def _cancellation(reply: rpc_pb2.WatchResponse) -> Exception:
+    if reply.compact_revision:
+        return status.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
+    if reply.cancel_reason.endswith(statuses.PERMISSION_DENIED_STATUS.text):
+        return status.error(statuses.PERMISSION_DENIED_STATUS, write=False)
+    return Unavailable(f"the server cancelled the replay: {reply.cancel_reason}")

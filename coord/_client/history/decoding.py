@@ -1,0 +1,91 @@
+"""Passes the changes of each revision to the recipes that own the keys, and collects their events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import Final
+
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord._core.process_key import PROCESSES
+from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of, valid_time
+from coord.recipes._base.keys import is_reserved
+from coord.recipes._base.processes import parse_process, parse_processes
+from coord.recipes.config.events import ConfigDecoder
+from coord.recipes.jobs.events import PeriodicJobDecoder
+from coord.recipes.locks.events import LockDecoder
+from coord.recipes.queue.events import QueueDecoder
+from coord.recipes.registry.events import ServiceDecoder
+
+_DECODERS: Final = (LockDecoder, ServiceDecoder, ConfigDecoder, QueueDecoder, PeriodicJobDecoder)
+_FAMILIES: Final = frozenset({family_of(PROCESSES), *(family for each in _DECODERS for family in each.families)})
+
+
+def revision_of(change: WatchEvent) -> int:
+    """Return the revision of a change."""
+    return change.item.mod_revision
+
+
+def essentials(changes: Iterable[WatchEvent]) -> Iterable[WatchEvent]:
+    """Drop what no recipe reads, so that a replay does not keep the application's own data in memory."""
+    for change in changes:
+        item, family = change.item, family_of(change.item.key)
+        if family == OUTSIDE and item.value and not item.lease:
+            yield WatchEvent(change.kind, item._replace(value=b""))
+        elif family in _FAMILIES:
+            yield change
+
+
+class Decoding:
+    """The decoders of all recipes, with their state."""
+
+    def __init__(self) -> None:
+        self._leases = Leases()
+        self._lease_of: dict[bytes, int] = {}  # by process key
+        self._decoders: list[Decoder] = [each(self._leases) for each in _DECODERS]
+
+    def prefixes(self, name: bytes) -> list[bytes]:
+        """Return the prefixes of all keys that may concern an object with this name. They do not overlap."""
+        own = [] if is_reserved(name) else [name.rstrip(b"/") + b"/"]
+        return [*own, *(prefix for each in self._decoders for prefix in each.prefixes(name)), PROCESSES]
+
+    def state_prefixes(self, name: bytes | None) -> list[bytes]:
+        """Return the prefixes of the keys that `restore` needs, apart from the contenders outside ``coord/``."""
+        return [*(prefix for each in self._decoders for prefix in each.state_prefixes(name)), PROCESSES]
+
+    def restore(self, revision: int, items: Sequence[KeyValue]) -> list[HistoryEvent]:
+        """Begin with the keys that exist at `revision`, and return the events that describe them."""
+        self._learn(items)
+        events: list[HistoryEvent] = []
+        for each in self._decoders:
+            events += each.restore(revision, [item for item in items if family_of(item.key) in each.families])
+        return events
+
+    def decode(self, changes: Sequence[WatchEvent]) -> tuple[list[HistoryEvent], dict[int, float]]:
+        """Return the events of the next changes, which are sorted by revision, and the times that revisions state."""
+        # A process key is written in the background, so it may follow the first keys of its lease.
+        started = self._learn([each.item for each in changes if each.kind is EventKind.PUT])
+        events: list[HistoryEvent] = []
+        for revision, group in groupby(changes, revision_of):
+            events += self._decode_revision(revision, list(group))
+        return events, started | {each.revision: each.time for each in events if each.time is not None}
+
+    def _learn(self, items: Sequence[KeyValue]) -> dict[int, float]:
+        """Note the process keys among `items`, and return their times by revision."""
+        keys = [item for item in items if item.key.startswith(PROCESSES)]
+        self._leases.processes |= parse_processes(keys)
+        self._lease_of |= {item.key: item.lease for item in keys}
+        found = ((item.mod_revision, parse_process(item)) for item in keys)
+        return {revision: process.started for revision, process in found if process and valid_time(process.started)}
+
+    def _decode_revision(self, revision: int, changes: list[WatchEvent]) -> list[HistoryEvent]:
+        deleted = (each.item.key for each in changes if each.kind is EventKind.DELETE)
+        self._leases.ended = {self._lease_of.pop(key) for key in deleted if key in self._lease_of}
+        families = [family_of(each.item.key) for each in changes]
+        events: list[HistoryEvent] = []
+        for decoder in self._decoders:
+            if own := [each for each, family in zip(changes, families, strict=True) if family in decoder.families]:
+                events += decoder.decode(revision, own)
+        for lease in self._leases.ended:
+            self._leases.processes.pop(lease, None)
+        return events

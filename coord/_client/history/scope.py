@@ -1,0 +1,139 @@
+"""Finds which keys and revisions a history can cover, and the state of those keys at its beginning."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from coord._client.history.decoding import Decoding
+from coord._client.history.result import EventHistory, HistoryStart
+from coord._core.backend import Backend
+from coord._core.durations import Timeout
+from coord._core.keys import EVERYTHING, as_text, prefix_end
+from coord._core.model import Header, KeyValue, RangeResult
+from coord._core.process_key import PROCESSES
+from coord.errors import Compacted, PermissionDenied, UsageError
+from coord.ops import Get
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.events import HistoryEvent
+from coord.recipes._base.keys import ROOT, all_of
+from coord.recipes._base.retry import read_keys
+from coord.recipes.locks.graph import list_keys
+
+KeyRange = tuple[bytes, bytes]
+
+ALL_KEYS: Final = (EVERYTHING, EVERYTHING)
+PAGE: Final = 200
+
+
+@dataclass(slots=True)
+class Scope:
+    """The keys of one object or of all, as far as the user may read them. Call `open` first.
+
+    Attributes:
+        ranges: The readable ranges.
+        complete: Whether all ranges are readable.
+    """
+
+    backend: Backend
+    namespace: bytes
+    name: bytes | None
+    timeout: Timeout
+    ranges: tuple[KeyRange, ...] = ()
+    complete: bool = True
+    cluster_id: int = 0
+
+    async def open(self) -> int:
+        """Find the readable ranges, and return the current revision.
+
+        Raises:
+            UsageError: If the name is empty.
+            PermissionDenied: If the user may read none of the object's keys.
+        """
+        if self.name == b"":
+            raise UsageError("name must not be empty; pass None for the history of everything")
+        wanted = [ALL_KEYS] if self.name is None else [all_of(each) for each in Decoding().prefixes(self.name)]
+        readable = [ALL_KEYS] if self.name is None else [each for each in wanted if await self.may_read(each)]
+        self.complete = readable == wanted
+        self.ranges = tuple(readable or wanted)  # if nothing is readable, the next request raises the server's error
+        header = await self.header()
+        self.cluster_id = header.cluster_id
+        return header.revision
+
+    async def may_read(self, keys: KeyRange) -> bool:
+        """Return whether the user may read a range."""
+        try:
+            await self._read(Get(*keys, count_only=True))
+        except PermissionDenied:
+            return False
+        return True
+
+    async def header(self) -> Header:
+        """Return the header of a linearizable read."""
+        return (await self._read(Get(self.ranges[0][0], count_only=True))).header
+
+    async def oldest_readable(self, revision: int, current: int) -> int:
+        """Return `revision`, or the revision of the last compaction if that is later.
+
+        A watch would report it at once, but would also make etcd start a replay.
+        """
+        if await self._is_kept(revision):
+            return revision
+        compacted, kept = revision, current
+        while kept - compacted > 1:
+            middle = (compacted + kept) // 2
+            compacted, kept = (compacted, middle) if await self._is_kept(middle) else (middle, kept)
+        return kept
+
+    async def restore(self, revision: int) -> tuple[Decoding, list[HistoryEvent]]:
+        """Return decoders that continue after `revision`, and the events for those who hold or wait at that time.
+
+        Raises:
+            Compacted: If the revision has been compacted.
+        """
+        decoding, items = Decoding(), await self._contenders(revision)
+        for keys in map(all_of, decoding.state_prefixes(self.name)):
+            if self.ranges == (ALL_KEYS,) or keys in self.ranges:
+                items += await self._read_all(*keys, revision)
+        return decoding, decoding.restore(revision, items)
+
+    def without_processes(self) -> None:
+        """Leave out the process keys."""
+        self.ranges = tuple(each for each in self.ranges if each != all_of(PROCESSES)) or self.ranges
+
+    def history(self, events: Iterable[HistoryEvent], after: int, revision: int, begins: HistoryStart) -> EventHistory:
+        """Return the history that consists of those events that concern this scope."""
+        found = EventHistory(tuple(events), after + 1, revision, begins, self.complete, self.cluster_id, self.namespace)
+        return found if self.name is None else found.select(name=as_text(self.name))
+
+    async def _read(self, request: Get) -> RangeResult:
+        return await self.backend.range(request, deadline=call_deadline(self.backend, self.timeout))
+
+    async def _is_kept(self, revision: int) -> bool:
+        try:
+            await self._read(Get(self.ranges[0][0], revision=revision, count_only=True))
+        except Compacted:
+            return False
+        return True
+
+    async def _contenders(self, revision: int) -> list[KeyValue]:
+        """Read the keys outside ``coord/`` that may be contenders, without the values of other keys."""
+        ranges = [each for each in self.ranges if not each[0].startswith(ROOT)]
+        if ranges == [ALL_KEYS]:
+            ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
+        keys: list[bytes] = []
+        for start, end in ranges:
+            keys += (await list_keys(self.backend, start, end, revision, call_deadline(self.backend, self.timeout)))[1]
+        send = partial(self.backend.txn, deadline=call_deadline(self.backend, self.timeout))
+        return list((await read_keys(send, keys, revision)).values())
+
+    async def _read_all(self, start: bytes, end: bytes, revision: int) -> list[KeyValue]:
+        items: list[KeyValue] = []
+        while True:
+            page = await self._read(Get(start, end, limit=PAGE, revision=revision))
+            items += page.items
+            if not page.more:
+                return items
+            start = page.items[-1].key + b"\0"

@@ -1,0 +1,192 @@
+"""coord history: show or record what has happened to locks and other recipes."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+import threading
+import time
+from datetime import date, datetime, timedelta
+from datetime import time as time_of_day
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+import coord
+from coord.cli import output
+from coord.cli.options import Options
+from coord.cli.parsing import DURATION, Group
+from coord.errors import PermissionDenied
+
+if TYPE_CHECKING:
+    from coord import Client
+    from coord.types import EventHistory, HistoryEvent, Tenure
+
+_TIME_WIDTH: Final = len("2026-01-01 03:12:04 to 03:12:09")
+
+
+class _Moment(click.ParamType[float]):
+    """Converts a local time, or a duration before now, to a Unix time."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            if re.match(r"\d{4}-", value):
+                return datetime.fromisoformat(value).timestamp()
+            if ":" in value:
+                today = datetime.combine(date.today(), time_of_day.fromisoformat(value))
+                return (today if today.timestamp() <= time.time() else today - timedelta(days=1)).timestamp()
+            return time.time() - DURATION.convert(value, param, ctx)
+        except (ValueError, OverflowError, click.BadParameter):
+            self.fail(f"{value!r} is not a duration or a time, such as 1h, 03:12 or 2026-01-31T03:12", param, ctx)
+
+
+class _ShowByDefault(Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_named = bool(args) and args[0] in (*self.commands, *ctx.help_option_names)
+        return super().parse_args(ctx, args if is_named else ["show", *args])
+
+
+@click.group("history", cls=_ShowByDefault)
+def app() -> None:
+    """Show or record what has happened to locks, elections, services, configurations and jobs.
+
+    The word "show" can be left out: coord history [NAME] [--since TIME] [--until TIME] [--follow] [--all]. See coord
+    history show --help for all options.
+    """
+
+
+@app.command(example="coord history --since 1h\ncoord history show invoices --since 03:10 --until 03:15")
+@click.argument("name", required=False, help="A lock, election, service, configuration, queue or periodic job.")
+@click.option("--since", type=_Moment(), help="From this time: 1h (ago), 03:12 or 2026-01-31T03:12.")
+@click.option("--until", type=_Moment(), help="Up to this time.")
+@click.option("--grep", "text", default="", metavar="TEXT", help="Only events that mention this, such as a host.")
+@click.option("--all", "everything", is_flag=True, help="Go back to the last compaction, or read the whole file.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing events as they happen.")
+@click.option("--file", metavar="FILE", help="Read a recorded history instead of the cluster.")
+@click.pass_obj
+def show(
+    options: Options,
+    name: str | None,
+    since: float | None,
+    until: float | None,
+    text: str,
+    everything: bool,
+    follow: bool,
+    file: str | None,
+) -> None:
+    """Show what has happened, in order of revision.
+
+    This replays the last 100,000 revisions for one name, or 20,000 for everything, and needs no setup. Where the store
+    has no time for an event, it shows between which times the event happened.
+    """
+    if follow and (file is not None or until is not None):
+        raise click.UsageError("--follow cannot be combined with --file or --until")
+    if file is not None:
+        limit: dict[str, Any] = {"limit": None} if everything else {}
+        _print_history(options, coord.HistoryFile(file).read(name, since=since, until=until, **limit), text)
+        return
+    with options.connect() as client:
+        history = _replay(client, name, everything=everything)
+        _print_history(options, history.select(since=since, until=until), text)
+        for part in client.follow_history(name, after=history.revision) if follow else ():
+            if (selected := part.select(text=text)).events:
+                _print_events(options, selected, {})
+
+
+@app.command(example="coord history record history.db --retention 7d")
+@click.argument("file", help="The SQLite file. It is created with mode 0600, or continued.")
+@click.option("--retention", type=DURATION, default="30d", help="Delete events that are older than this.")
+@click.option("--max-size", type=click.IntRange(min=1), default=1000, metavar="MB", help="Size limit of the file.")
+@click.pass_obj
+def record(options: Options, file: str, retention: float, max_size: int) -> None:
+    """Record the history in a file, with exact times, until interrupted.
+
+    The file belongs to one cluster and namespace, and contains no values, payloads or error messages. Read it with
+    coord history --file or coord ui --history.
+    """
+    started, stopped = threading.Event(), threading.Event()
+
+    def report(part: EventHistory) -> None:
+        if not started.is_set():
+            started.set()
+            output.line(f"recording to {file} from revision {part.first_revision}")
+        for gap in (each for each in part.events if each.action == "gap"):
+            output.problem(f"Warning: {gap.message}")
+
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    with options.connect() as client:
+        coord.HistoryFile(file).record(
+            client, retention=retention, max_size=max_size * 1_000_000, stop=stopped.is_set, on_recorded=report
+        )
+
+
+def _replay(client: Client, name: str | None, *, everything: bool) -> EventHistory:
+    if everything and not _is_bundled(client):
+        output.problem("Warning: etcd delays all writes while it replays old revisions.")
+    try:
+        return client.history(name, max_revisions=None if everything else coord.DEFAULT, on_progress=_show_progress)
+    finally:
+        _overwrite_line("")
+
+
+def _is_bundled(client: Client) -> bool:
+    try:
+        return bool(client.status().coord_version)
+    except PermissionDenied:
+        return False
+
+
+def _show_progress(done: int, total: int) -> None:
+    _overwrite_line(f"Reading revisions: {done:,} of {total:,}")
+
+
+def _overwrite_line(text: str) -> None:
+    if sys.stderr.isatty():
+        sys.stderr.write(f"\r{text:<60}\r")
+        sys.stderr.flush()
+
+
+def _print_history(options: Options, history: EventHistory, text: str) -> None:
+    output.problem(history.describe_start() + (" --all goes further back." if history.begins == "limit" else ""))
+    if not history.complete:
+        output.problem("It may be incomplete, because this user may not read all keys that concern this name.")
+    endings = {each.ended: each for each in history.tenures() if each.ended and each.ended.action != "gap"}
+    selected = history.select(text=text)
+    if not options.json and not selected.events:
+        output.problem("No events.")
+    _print_events(options, selected, endings)
+
+
+def _print_events(options: Options, history: EventHistory, endings: dict[HistoryEvent, Tenure]) -> None:
+    if options.json:
+        extent = {name: getattr(history, name) for name in ("first_revision", "revision", "begins", "complete")}
+        output.as_json(extent | {"events": [each._asdict() | {"time": each.time} for each in history.events]})
+        return
+    for event in history.events:
+        message = event.message + _remark(event, endings.get(event))
+        output.line(f"{event.revision:>{len(str(history.revision))}}  {_when(event):<{_TIME_WIDTH}}  {message}")
+
+
+def _when(event: HistoryEvent) -> str:
+    earliest, latest = output.local_time(event.earliest or 0), output.local_time(event.latest or 0)
+    if not earliest or not latest:
+        return f"before {latest}" if latest else "time unknown"
+    day = earliest.partition(" ")[0]
+    return earliest if earliest == latest else f"{earliest} to {latest.removeprefix(f'{day} ')}"
+
+
+def _remark(event: HistoryEvent, ended: Tenure | None) -> str:
+    if event.detail:
+        return f" [{event.detail}]"
+    if event.action in ("acquired", "holding", "adopted"):
+        return f" [fencing token {event.fence}]"
+    if ended is None or ended.acquired is None or ended.acquired.earliest is None or event.latest is None:
+        return ""
+    at_most = f"{max(0.0, event.latest - ended.acquired.earliest):.1f}"
+    at_least = f"{max(0.0, (event.earliest or 0) - (ended.acquired.latest or event.latest)):.1f}"
+    if at_least == at_most:
+        return f" [after {at_most} s]"
+    return f" [after at most {at_most} s]" if at_least == "0.0" else f" [after {at_least} to {at_most} s]"

@@ -1,0 +1,153 @@
+"""The events of the history, and the interface through which each recipe derives them from changes to its keys."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from typing import ClassVar, Final, NamedTuple
+from urllib.parse import unquote
+
+from coord._core.model import KeyValue, WatchEvent
+from coord.recipes._base.keys import ROOT, own_range
+from coord.recipes._base.processes import ProcessInfo
+
+OUTSIDE: Final = b""
+"""The family of the keys that are not below ``coord/``."""
+
+_LAST_TIME: Final = 1e11  # later times cannot be formatted as a date
+_MAX_TEXT: Final = 1000
+
+
+class HistoryEvent(NamedTuple):
+    """Something that happened, in the terms of a recipe. Provisional: this type may change in a minor release.
+
+    Attributes:
+        revision: The revision at which it happened. It determines the order of events.
+        kind: "lock", "rwlock", "semaphore", "election", "service", "config", "queue", "job" (a periodic job),
+            "operator", or "history" for a gap.
+        name: Name of the lock, service or other object.
+        action: What happened, such as "acquired". The guide to the history lists all actions.
+        message: A sentence that describes the event. It contains no stored value, payload or error message.
+        who: The process or person that acted, if known.
+        host: The hostname of that process, if known.
+        pid: Its process ID, or 0.
+        lease: The lease of a holder, waiter or instance, otherwise 0.
+        subject: The ID of a job or instance, or the key of a holder or waiter.
+        fence: The fencing token that a holder has or a waiter would get, otherwise 0.
+        earliest: The Unix time before which it did not happen; None if unknown.
+        latest: The Unix time by which it had happened; None if unknown.
+        detail: An error message, which may contain secrets. It is not recorded in files.
+    """
+
+    revision: int
+    kind: str
+    name: str
+    action: str
+    message: str
+    who: str = ""
+    host: str = ""
+    pid: int = 0
+    lease: int = 0
+    subject: str = ""
+    fence: int = 0
+    earliest: float | None = None
+    latest: float | None = None
+    detail: str = ""
+
+    @property
+    def time(self) -> float | None:
+        """The Unix time of the event; None if only bounds are known."""
+        return self.earliest if self.earliest == self.latest else None
+
+
+def valid_time(stored: float) -> float | None:
+    """Return a stored time, or None if it is missing or absurd."""
+    return stored if 0 < stored < _LAST_TIME else None
+
+
+def new_event(
+    revision: int,
+    kind: str,
+    name: str,
+    action: str,
+    message: str,
+    *,
+    by: ProcessInfo | None = None,
+    who: str = "",
+    at: float = 0.0,
+    lease: int = 0,
+    subject: str = "",
+    fence: int = 0,
+    detail: str = "",
+) -> HistoryEvent:
+    """Create an event from stored data, which anybody may have written. `at` is the time that the data states."""
+    host, pid, time = _clean(by.host) if by else "", by.pid if by else 0, valid_time(at)
+    texts = _clean(name), _clean(action), _clean(message), _clean(who or str(by or ""))
+    return HistoryEvent(revision, kind, *texts, host, pid, lease, _clean(subject), fence, time, time, _clean(detail))
+
+
+def _clean(text: str) -> str:
+    text = text[:_MAX_TEXT]
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()  # JSON allows lone surrogates
+
+
+def family_of(key: bytes) -> bytes:
+    """Return the segment after ``coord/``, or `OUTSIDE`."""
+    return (key.split(b"/", 2)[1] or ROOT) if key.startswith(ROOT) else OUTSIDE
+
+
+def split_key(key: bytes) -> tuple[str, bytes]:
+    """Return the name and the rest of a key ``coord/<family>/<name>/<rest>``."""
+    name, _, rest = key.removeprefix(ROOT).partition(b"/")[2].partition(b"/")
+    return unquote(name), rest
+
+
+def prefix_in(family: bytes, name: bytes | None) -> bytes:
+    """Return the prefix of one object's keys in a family, or that of all its objects."""
+    return ROOT + family + b"/" if name is None else own_range(family, name) + b"/"
+
+
+class Leases:
+    """What the process keys show about leases at the revision that is being decoded.
+
+    Attributes:
+        processes: The processes whose leases existed before this revision.
+        ended: The leases that end at this revision.
+    """
+
+    def __init__(self) -> None:
+        self.processes: dict[int, ProcessInfo] = {}
+        self.ended: set[int] = set()
+
+    def has_ended(self, lease: int) -> bool | None:
+        """Return whether the lease ends at this revision; None if it has no process key that would show it."""
+        return lease in self.ended if lease in self.processes else None
+
+
+class Decoder(ABC):
+    """Turns the changes to one recipe's keys into events, revision by revision. Invalid keys are ignored.
+
+    Attributes:
+        families: The families of the keys that it receives; see `family_of`.
+    """
+
+    families: ClassVar[tuple[bytes, ...]]
+
+    def __init__(self, leases: Leases) -> None:
+        self._leases = leases
+
+    @abstractmethod
+    def prefixes(self, name: bytes) -> Iterable[bytes]:
+        """Return the prefixes of the keys below ``coord/`` that concern the object with this name."""
+
+    def state_prefixes(self, name: bytes | None) -> Iterable[bytes]:
+        """Return the prefixes of the keys below ``coord/`` that `restore` needs, for one object or for all."""
+        return ()
+
+    def restore(self, revision: int, items: Sequence[KeyValue]) -> Iterable[HistoryEvent]:
+        """Begin with the keys that exist at `revision`, and return the events that describe them."""
+        return ()
+
+    @abstractmethod
+    def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterable[HistoryEvent]:
+        """Return the events of the next revision that changes this recipe's keys."""

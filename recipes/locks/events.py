@@ -1,0 +1,176 @@
+"""The history of locks, read/write locks, semaphores and elections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice, takewhile
+from typing import Final
+
+from coord._core.keys import as_text
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in, valid_time
+from coord.recipes._base.keys import HANDED_OVER, RWLOCKS, SEMAPHORES, PlaceIn, place_in, writers_of
+from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.processes import ProcessInfo
+from coord.recipes.locks.permits import count_admitted, parse_demand
+
+_KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}
+_MAX_VALUE_LENGTH: Final = 80
+
+_SENTENCES: Final = {  # for a lock, and for an election
+    "waiting": ("{who} was already waiting for {what}", "{who} was already a candidate for {what}"),
+    "holding": ("{who} already held {what}", "{who} was already the leader of {what}"),
+    "requested": ("{who} requested {what}", "{who} became a candidate for {what}"),
+    "acquired": ("{who} acquired {what}", "{who} became the leader of {what}"),
+    "withdrew": ("{who} stopped waiting for {what}", "{who} stopped campaigning for {what}"),
+    "released": ("{who} released {what}", "{who} resigned as the leader of {what}"),
+    "lease_ended": ("{who} lost {what}: its lease ended", "{who} lost the leadership of {what}: its lease ended"),
+    "ended": ("{who} no longer holds {what}", "{who} is no longer the leader of {what}"),
+    "handed_over": ("{who} detached {what} to hand it over",) * 2,
+    "adopted": ("{who} adopted {what}",) * 2,
+    "proclaimed": ("{who} is the new value of the leader of {what}",) * 2,
+}
+
+
+@dataclass(slots=True, eq=False)
+class _Contender:
+    place: PlaceIn
+    item: KeyValue
+    owner: OwnerInfo
+    is_candidate: bool
+    holds: bool = False
+
+    @property
+    def has_custom_value(self) -> bool:
+        return bool(self.owner.raw) and not self.owner.client
+
+    @property
+    def writes(self) -> bool:
+        return self.item.key.startswith(writers_of(self.place.name) + b"/")
+
+    @property
+    def requested_at(self) -> float:
+        return 0.0 if self.has_custom_value else self.owner.since
+
+    @property
+    def what(self) -> str:
+        name = as_text(self.place.name)
+        if self.place.recipe == RWLOCKS:
+            return f"{name} for {'writing' if self.writes else 'reading'}"
+        if self.place.recipe == SEMAPHORES:
+            permits = parse_demand(self.item.value).permits
+            return f"{'a permit' if permits == 1 else f'{permits} permits'} of {name}"
+        return name
+
+
+class LockDecoder(Decoder):
+    """Replays each wait queue, because acquiring after a wait writes nothing."""
+
+    families = (OUTSIDE, RWLOCKS, SEMAPHORES)
+
+    def __init__(self, leases: Leases) -> None:
+        super().__init__(leases)
+        self._contenders: dict[bytes, _Contender] = {}
+        self._queues: dict[PlaceIn, dict[bytes, _Contender]] = {}  # each in order of arrival
+
+    def prefixes(self, name: bytes) -> Iterable[bytes]:
+        """See `Decoder.prefixes`."""
+        return self.state_prefixes(name)
+
+    def state_prefixes(self, name: bytes | None) -> Iterable[bytes]:
+        """See `Decoder.state_prefixes`."""
+        return prefix_in(RWLOCKS, name), prefix_in(SEMAPHORES, name)
+
+    def restore(self, revision: int, items: Sequence[KeyValue]) -> Iterator[HistoryEvent]:
+        """See `Decoder.restore`."""
+        for item in sorted(items, key=lambda item: item.create_revision):
+            self._add(item)
+        for place in self._queues:
+            self._admit(place)
+        for each in self._contenders.values():
+            event = self._event(revision, each, "holding" if each.holds else "waiting")
+            yield event._replace(earliest=valid_time(each.requested_at))
+
+    def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
+        """See `Decoder.decode`."""
+        predecessors: dict[PlaceIn, str] = {}
+        for change in changes:
+            known = self._contenders.get(change.item.key)
+            if known is None:
+                if change.kind is EventKind.PUT and (added := self._add(change.item)):
+                    predecessors.setdefault(added.place, "")
+                    label = f" ({added.owner.label})" if added.owner.label and not added.has_custom_value else ""
+                    yield self._event(revision, added, "requested", label, at=added.requested_at)
+            elif change.kind is EventKind.PUT:
+                yield from self._update(revision, known, change.item)
+            else:
+                yield (event := self._remove(revision, known))
+                predecessors[known.place] = event.who if known.holds else predecessors.get(known.place, "")
+        for place, predecessor in predecessors.items():
+            for each in self._admit(place):
+                yield self._event(revision, each, "acquired", predecessor and f" after {predecessor}")
+
+    def _add(self, item: KeyValue) -> _Contender | None:
+        if (place := place_in(item)) is None:
+            return None
+        added = _Contender(place, item, parse_owner(item.value), is_candidate=False)
+        added.is_candidate = not place.recipe and (added.owner.candidate or added.has_custom_value)
+        self._contenders[item.key] = self._queues.setdefault(place, {})[item.key] = added
+        return added
+
+    def _update(self, revision: int, known: _Contender, item: KeyValue) -> Iterator[HistoryEvent]:
+        before, known.item, known.owner = known.item, item, parse_owner(item.value)
+        if item.value == before.value:
+            return
+        if not item.value.startswith(HANDED_OVER):
+            known.is_candidate = not known.place.recipe
+            yield self._event(revision, known, "proclaimed")
+        elif known.owner.task == "detached":
+            yield self._event(revision, known, "handed_over")
+        else:
+            yield self._event(revision, known, "adopted", at=known.requested_at)
+
+    def _remove(self, revision: int, gone: _Contender) -> HistoryEvent:
+        queue = self._queues[gone.place]
+        del self._contenders[gone.item.key], queue[gone.item.key]
+        if not queue:
+            del self._queues[gone.place]
+        lease_ended = self._leases.has_ended(gone.item.lease)
+        if not gone.holds:
+            return self._event(revision, gone, "withdrew", ": its lease ended" if lease_ended else "")
+        action = "ended" if lease_ended is None else "lease_ended" if lease_ended else "released"
+        return self._event(revision, gone, action)
+
+    def _admit(self, place: PlaceIn) -> list[_Contender]:
+        """Mark and return the waiters that have become holders."""
+        queue, count = self._queues.get(place, {}).values(), 1
+        if place.recipe == SEMAPHORES:
+            count = count_admitted(parse_demand(each.item.value) for each in queue)
+        elif place.recipe == RWLOCKS:
+            count = max(1, sum(1 for _ in takewhile(lambda each: not each.writes, queue)))
+        admitted = [each for each in islice(queue, count) if not each.holds]
+        for each in admitted:
+            each.holds = True
+        return admitted
+
+    def _event(self, revision: int, of: _Contender, action: str, suffix: str = "", at: float = 0.0) -> HistoryEvent:
+        item, owner = of.item, of.owner
+        process = ProcessInfo(owner.host, owner.pid) if owner.client else self._leases.processes.get(item.lease)
+        who = str(process or f"lease {item.lease:x}")
+        if of.has_custom_value:
+            value = as_text(item.value[:_MAX_VALUE_LENGTH])
+            who = f"{value} on {process}" if process else value
+        return new_event(
+            revision,
+            "election" if of.is_candidate else _KINDS[of.place.recipe],
+            as_text(of.place.name),
+            action,
+            _SENTENCES[action][of.is_candidate].format(who=who, what=of.what) + suffix,
+            by=process,
+            who=who,
+            at=at,
+            lease=item.lease,
+            subject=as_text(item.key),
+            fence=item.create_revision,
+        )

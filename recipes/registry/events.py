@@ -1,0 +1,94 @@
+"""The history of instances and drains, in coord's own layout."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.recipes._base.events import Decoder, HistoryEvent, Leases, new_event, prefix_in
+from coord.recipes.registry.drain import Drain, parse_drain
+from coord.recipes.registry.instance import LEAVING, Instance, parse_instance
+
+_SERVICES: Final = b"services"
+_CREDENTIALS: Final = re.compile(r"^(\w[\w+.-]*://)?.*@", re.DOTALL)
+
+
+class ServiceDecoder(Decoder):
+    """Remembers each instance, because a deletion has neither a value nor a lease."""
+
+    families = (_SERVICES,)
+
+    def __init__(self, leases: Leases) -> None:
+        super().__init__(leases)
+        self._instances: dict[bytes, tuple[Instance, int]] = {}
+
+    def prefixes(self, name: bytes) -> Iterable[bytes]:
+        """See `Decoder.prefixes`."""
+        return self.state_prefixes(name)
+
+    def state_prefixes(self, name: bytes | None) -> Iterable[bytes]:
+        """See `Decoder.state_prefixes`."""
+        return (prefix_in(_SERVICES, name),)
+
+    def restore(self, revision: int, items: Sequence[KeyValue]) -> Iterable[HistoryEvent]:
+        """See `Decoder.restore`."""
+        self._instances = {item.key: (found, item.lease) for item in items if (found := parse_instance(item))}
+        return ()
+
+    def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
+        """See `Decoder.decode`."""
+        for change in changes:
+            item = change.item
+            if drain := parse_drain(item):
+                yield _drain_event(revision, drain, added=change.kind is EventKind.PUT)
+                continue
+            before = self._instances.pop(item.key, None)
+            if change.kind is EventKind.PUT and (instance := parse_instance(item)):
+                self._instances[item.key] = instance, item.lease
+                if before is None or before[1] != item.lease:
+                    yield self._event(revision, instance, item.lease, "registered", "registered")
+                elif changed := _describe_change(before[0], instance):
+                    yield self._event(revision, instance, item.lease, "changed", changed)
+            elif before is not None:
+                yield self._departure(revision, *before)
+
+    def _departure(self, revision: int, instance: Instance, lease: int) -> HistoryEvent:
+        lease_ended = self._leases.has_ended(lease)
+        if instance.state == LEAVING or lease_ended is False:
+            return self._event(revision, instance, lease, "deregistered", "deregistered")
+        if lease_ended:
+            return self._event(revision, instance, lease, "lease_ended", "left: its lease ended")
+        return self._event(revision, instance, lease, "ended", "left")
+
+    def _event(self, revision: int, instance: Instance, lease: int, action: str, predicate: str) -> HistoryEvent:
+        process = self._leases.processes.get(lease)
+        where = _without_credentials(instance.address) + (f" on {process}" if process else "")
+        message = f"the instance of {instance.service} at {where} {predicate}"
+        return new_event(
+            revision, "service", instance.service, action, message, by=process, lease=lease, subject=instance.id
+        )
+
+
+def _describe_change(before: Instance, after: Instance) -> str:
+    if before.state != after.state:
+        return f"is {after.state}"
+    fields = ("address", "metadata", "weight", "zone")
+    changed = ", ".join(field for field in fields if getattr(before, field) != getattr(after, field))
+    return changed and f"changed its {changed}"
+
+
+def _drain_event(revision: int, drain: Drain, *, added: bool) -> HistoryEvent:
+    subject = _without_credentials(drain.instance or "")
+    what = f"{subject or 'all instances'} of {drain.service}"
+    if not added:
+        return new_event(revision, "service", drain.service, "undrained", f"the drain of {what} ended", subject=subject)
+    message = f"{drain.by or 'a client'} drained {what}" + (drain.reason and f": {drain.reason}")
+    return new_event(
+        revision, "service", drain.service, "drained", message, who=drain.by, at=drain.since, subject=subject
+    )
+
+
+def _without_credentials(address: str) -> str:
+    return _CREDENTIALS.sub(r"\1", address).partition("?")[0]

@@ -1,0 +1,275 @@
+"""The history of every recipe, replayed and followed, on every server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import coord
+import coord.aio
+from coord.errors import PermissionDenied
+from coord.types import EventHistory, HistoryEvent
+from tests.conformance.conftest import QUICK
+from tests.conftest import make_server
+from tests.support.servers import ServerProcess
+from tests.support.waiting import in_thread, until
+
+pytestmark = pytest.mark.usefixtures("process_keys")
+
+ME = f"{socket.gethostname()} (pid {os.getpid()})"
+
+
+@dataclass
+class Settings:
+    workers: int = 1
+
+
+def actions(history: EventHistory) -> list[str]:
+    return [each.action for each in history.events]
+
+
+def named_lease(client: coord.Client) -> int:
+    """Return the client's lease once it has its process key."""
+    lease = client.session().lease
+    until(lambda: lease in client.processes(), "the process key")
+    return lease
+
+
+def collect(parts: Iterator[EventHistory], last: str) -> list[HistoryEvent]:
+    events: list[HistoryEvent] = []
+
+    def has_arrived() -> bool:
+        events.extend(next(parts).events)
+        return any(each.action == last for each in events)
+
+    until(has_arrived, last)
+    return events
+
+
+def join(client: coord.Client, prefix: str, **fields: int) -> str:
+    """Queue like a client that has no process key."""
+    lease = client.lease.grant(600).id
+    client.put(key := f"{prefix}/{lease:x}", json.dumps(fields, separators=(",", ":")) if fields else "", lease=lease)
+    return key
+
+
+def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(client: coord.Client, other: coord.Client) -> None:
+    named_lease(client), named_lease(other)
+    began = time.time()
+    with client.lock("invoices") as first, client.lock("invoices/eu"):
+        waiter = in_thread(other.lock("invoices").acquire)
+        until(lambda: len(client.lock("invoices").contenders()) == 2, "the waiter")
+    second = waiter()
+    other.close()
+    until(lambda: not client.lock("invoices").contenders(), "the end of the lease")
+
+    history = client.history("invoices")
+    assert actions(history) == ["requested", "acquired", "requested", "released", "acquired", "lease_ended"]
+    assert history.events[4].message == f"{ME} acquired invoices after {ME}"
+    assert [(each.who, each.fence) for each in history.tenures()] == [(ME, first.fence), (ME, second.fence)]
+    request, release = history.events[2:4]
+    assert began - 0.001 <= (request.time or 0) == release.earliest
+    assert (request.time or 0) < (release.latest or 0) <= time.time()
+
+
+def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Client) -> None:
+    readers = [join(client, "coord/rwlocks/a/r") for _ in range(2)]
+    join(client, "coord/rwlocks/a/w")
+    permits = [join(client, "coord/semaphores/b/places", limit=3, permits=wanted) for wanted in (2, 2, 1)]
+    for key in (*readers, permits[0]):
+        client.delete(key)
+    history = client.history()
+    held = ["requested", "acquired"]
+    assert actions(history.select(name="a")) == [*held, *held, "requested", "ended", "ended", "acquired"]
+    assert actions(history.select(name="b")) == [*held, "requested", "requested", "ended", "acquired", "acquired"]
+
+
+def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
+    named_lease(client)
+    with client.election("scheduler").lead("first") as leader:
+        leader.proclaim("second")
+    history = client.history("scheduler")
+    assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
+    assert history.events[1].message == f"first on {ME} became the leader of scheduler"
+    assert {(each.kind, each.pid, each.time) for each in history.events} == {("election", os.getpid(), None)}
+
+
+def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, other: coord.Client) -> None:
+    named_lease(other)
+    guard = client.lock("export").acquire()
+    with other.adopt(guard.detach(ttl=60)):
+        pass
+    history = client.history("export")
+    assert actions(history) == ["requested", "acquired", "handed_over", "adopted", "released"]
+    assert [each.fence for each in history.tenures()] == [guard.fence] * 2
+
+
+def test_the_other_recipes_and_what_a_file_keeps(client: coord.Client, other: coord.Client, tmp_path: Path) -> None:
+    named_lease(other)
+    other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
+    client.drains("orders").add(reason="upgrade")
+    other.lease.revoke(other.session().lease)
+    other.close()
+    client.config("/app/", author="ann").update_stored({"workers": "2", "password": "hunter2"})
+    with client.config("/app/", Settings, author="web"):
+        until(lambda: "applied" in actions(client.history("/app")), "the first report")
+        client.put("/app/workers", "hunter2")
+        until(lambda: "rejected" in actions(client.history("/app")), "the second report")
+    queue = client.queue("mail", max_attempts=1)
+    queue.put("hunter2")
+    with pytest.raises(KeyError), queue.take():
+        raise KeyError("hunter2")
+    schedule = client.every("365d", name="cleanup")(lambda: {"": ""}["hunter2"]).start()
+    client.periodic_job("cleanup").run_now()
+    until(lambda: "failed" in actions(client.history("cleanup")), "the run")
+    schedule.stop()
+
+    history = client.history()
+    told = [(each.kind, each.action, each.message) for each in history.events]
+    job = next(each.subject for each in history.events if each.kind == "queue")
+    for expected in [
+        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease ended"),
+        ("config", "changed", "ann changed password, workers in /app/"),
+        ("config", "changed", "workers in /app/ changed by a direct write, which has no author"),
+        ("queue", "failed", f"attempt 1 of job {job} of mail failed on {ME} with KeyError"),
+        ("queue", "dead", f"job {job} of mail became a dead letter"),
+        ("job", "started", f"{ME} started cleanup"),
+    ]:
+        assert expected in told
+    assert actions(client.history("orders"))[:2] == ["registered", "drained"]
+    assert [each.action for each in history.events if "hunter2" in each.detail] == ["failed", "failed"]
+    coord.HistoryFile(tmp_path / "history.db").record(client, stop=lambda: True)
+    assert b"KeyError" in (stored := (tmp_path / "history.db").read_bytes())
+    assert b"hunter2" not in stored
+
+
+def test_foreign_values_are_no_error(client: coord.Client, tmp_path: Path) -> None:
+    lease = client.lease.grant(600).id
+    keys = ("processes/1", "services/a/b", "services/a/!drain/", "config/a/1", "config-status/a/1", "every/a/runs/1")
+    for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
+        for key in (*(f"coord/{each}" for each in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
+            client.put(key, value.encode(errors="surrogateescape"), lease=lease)
+    file = coord.HistoryFile(tmp_path / "history.db")
+    file.record(client, stop=lambda: True)
+    assert "\n".join(each.message for each in file.read().events).encode()
+
+
+def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client) -> None:
+    holder, _ = join(client, "invoices"), join(client, "invoices")
+    joined = client.put("other", "").header.revision
+    last = client.delete(holder).header.revision
+    progress: list[tuple[int, int]] = []
+    history = client.history("invoices", max_revisions=last - joined, on_progress=lambda *each: progress.append(each))
+    assert (history.begins, progress[-1]) == ("limit", (last - joined, last - joined))
+    assert actions(history) == ["holding", "waiting", "ended", "acquired"]
+
+
+def test_a_range_of_time_includes_who_held_throughout(client: coord.Client, tmp_path: Path) -> None:
+    lease, now = client.lease.grant(600).id, time.time()
+    for number, (name, age) in enumerate([("early", 500), ("long", 400), ("tick", 300), ("late", 100)]):
+        owner = json.dumps({"host": name, "pid": 1, "client": "a", "since": now - age})
+        client.put(key := f"{name}/{lease:x}-{number}", owner, lease=lease)
+        if name == "early":
+            client.delete(key)
+    file = coord.HistoryFile(tmp_path / "history.db")
+    file.record(client, stop=lambda: True)
+    for history in (
+        client.history().select(since=now - 250, until=now - 200),
+        file.read(since=now - 250, until=now - 200),
+    ):
+        assert [each.name for each in history.tenures()] == ["long", "tick"]
+    assert {each.name for each in file.read().select(text="TICK").events} == {"tick"}
+
+
+def test_following_does_not_take_an_old_event_for_a_live_one(client: coord.Client) -> None:
+    named_lease(client)
+    with client.lock("invoices"):
+        before = client.history("invoices")
+    parts = client.follow_history("invoices", after=before.revision)
+    (old,) = collect(parts, "released")
+    assert old.time is None
+
+    def is_seen_live() -> bool:
+        next(parts)
+        with client.lock("invoices"):
+            held = time.time()
+        released = collect(parts, "released")[-1]
+        return released.time is not None and held <= released.time <= time.time()
+
+    until(is_seen_live, "an exact time")
+
+
+def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
+    async def main() -> list[str]:
+        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, client.lock("first"):
+            history = await client.history()
+            await client.lock("second").acquire()
+            async for part in client.follow_history(after=history.revision):
+                history = history.extended(part, limit=3)
+                if history.begins == "limit" and history.events[-1].name == "second":
+                    break
+            return [each.name for each in history.events]
+
+    assert asyncio.run(main()) == ["first", "second", "second"]
+
+
+def test_the_process_key_is_minimal_and_can_be_turned_off(
+    client: coord.Client, connect: Callable[[], coord.Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COORD_PROCESS_KEY", "0")
+    with connect() as anonymous, anonymous.lock("a"):
+        lease = named_lease(client)
+        (item,) = client.range("coord/processes/", prefix=True).items
+        assert (item.lease, item.version, set(json.loads(item.value))) == (lease, 1, {"host", "pid", "started"})
+
+
+@pytest.fixture
+def connect(server: ServerProcess, prefix: bytes) -> Callable[[], coord.Client]:
+    return lambda: coord.connect(server.endpoint, namespace=prefix)
+
+
+def test_compaction_and_permissions(server_kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = coord.HistoryFile(tmp_path / "history.db")
+    with make_server(server_kind, flags=(*QUICK, "--bcrypt-cost=4")) as server:
+        with coord.connect(server.start().endpoint) as client:
+            first = join(client, "invoices")
+            file.record(client, stop=lambda: True)
+            join(client, "invoices")
+            client.compact(compacted := client.delete(first).header.revision)
+            history = client.history("invoices", max_revisions=None)
+            assert (history.begins, history.first_revision, actions(history)) == (
+                "compaction",
+                compacted + 1,
+                ["holding"],
+            )
+            file.record(client, stop=lambda: True)
+            assert actions(file.read("invoices")) == ["requested", "acquired", "gap", "holding"]
+            assert [each.ended and each.ended.action for each in file.read().tenures()] == ["gap", None]
+
+            for user, role in (("root", "root"), ("shop", "shop")):
+                client.auth.add_role(role)
+                client.auth.add_user(user, "secret")
+                client.auth.grant_role(user, role)
+            client.auth.grant("shop", "orders/", prefix=True)
+            client.auth.enable()
+        with coord.connect(server.endpoint, user="shop", password="secret") as shop, caplog.at_level(logging.INFO):
+            parts = shop.follow_history("orders")
+            next(parts)
+            with shop.lock("orders"):
+                pass
+            assert [each.action for each in collect(parts, "ended")] == ["requested", "acquired", "ended"]
+            history = shop.history("orders")
+            assert (history.complete, actions(history)[-1], shop.processes()) == (False, "ended", {})
+            for name in (None, "invoices"):
+                with pytest.raises(PermissionDenied):
+                    shop.history(name)
+    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
