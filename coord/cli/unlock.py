@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coord._core.keys import as_text
+from coord._core.process_key import PROCESSES
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Command, confirm, yes_option
@@ -64,7 +65,7 @@ def _describe(holder: Contender) -> str:
 
 def _show_other_keys(client: Client, holder: Contender) -> None:
     lease = client.lease.time_to_live(holder.lease, keys=True)
-    others = sorted(key for key in lease.keys if key != holder.key)
+    others = sorted(key for key in lease.keys if key != holder.key and not key.startswith(PROCESSES))
     if others:
         output.problem(f"These locks and keys also end with its lease {holder.lease:x}:")
     for key in others[:_KEYS_SHOWN]:

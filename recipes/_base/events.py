@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import ClassVar, Final, NamedTuple
@@ -16,6 +17,7 @@ OUTSIDE: Final = b""
 
 _LAST_TIME: Final = 1e11  # later times cannot be formatted as a date
 _MAX_TEXT: Final = 1000
+_CREDENTIALS: Final = re.compile(r"^(\w[\w+.-]*://)?.*@", re.DOTALL)
 
 
 class HistoryEvent(NamedTuple):
@@ -89,6 +91,11 @@ def new_event(
 def _clean(text: str) -> str:
     text = text[:_MAX_TEXT]
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()  # JSON allows lone surrogates
+
+
+def without_credentials(address: str) -> str:
+    """Remove the user, the password and the query from an address."""
+    return _CREDENTIALS.sub(r"\1", address).partition("?")[0]
 
 
 def family_of(key: bytes) -> bytes:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.events import Decoder, HistoryEvent, Leases, new_event, prefix_in
+from coord.recipes._base.events import Decoder, HistoryEvent, Leases, new_event, prefix_in, without_credentials
 from coord.recipes.registry.drain import Drain, parse_drain
 from coord.recipes.registry.instance import LEAVING, Instance, parse_instance
 
 _SERVICES: Final = b"services"
-_CREDENTIALS: Final = re.compile(r"^(\w[\w+.-]*://)?.*@", re.DOTALL)
 
 
 class ServiceDecoder(Decoder):
@@ -64,7 +62,7 @@ class ServiceDecoder(Decoder):
 
     def _event(self, revision: int, instance: Instance, lease: int, action: str, predicate: str) -> HistoryEvent:
         process = self._leases.processes.get(lease)
-        where = _without_credentials(instance.address) + (f" on {process}" if process else "")
+        where = without_credentials(instance.address) + (f" on {process}" if process else "")
         message = f"the instance of {instance.service} at {where} {predicate}"
         return new_event(
             revision, "service", instance.service, action, message, by=process, lease=lease, subject=instance.id
@@ -80,7 +78,7 @@ def _describe_change(before: Instance, after: Instance) -> str:
 
 
 def _drain_event(revision: int, drain: Drain, *, added: bool) -> HistoryEvent:
-    subject = _without_credentials(drain.instance or "")
+    subject = without_credentials(drain.instance or "")
     what = f"{subject or 'all instances'} of {drain.service}"
     if not added:
         return new_event(revision, "service", drain.service, "undrained", f"the drain of {what} ended", subject=subject)
@@ -88,7 +86,3 @@ def _drain_event(revision: int, drain: Drain, *, added: bool) -> HistoryEvent:
     return new_event(
         revision, "service", drain.service, "drained", message, who=drain.by, at=drain.since, subject=subject
     )
-
-
-def _without_credentials(address: str) -> str:
-    return _CREDENTIALS.sub(r"\1", address).partition("?")[0]

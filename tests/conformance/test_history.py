@@ -8,7 +8,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -81,6 +81,15 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(client: coord.Client,
     assert (request.time or 0) < (release.latest or 0) <= time.time()
 
 
+def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Client) -> None:
+    lease = named_lease(other)
+    other.put(f"invoices/{lease:x}", "", lease=lease)
+    client.lease.revoke(lease, record=True)
+    history = client.history("invoices")
+    assert actions(history) == ["requested", "acquired", "broken", "revoke"]
+    assert history.events[2].message == f"{ME} lost invoices: broken by {ME}"
+
+
 def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Client) -> None:
     readers = [join(client, "coord/rwlocks/a/r") for _ in range(2)]
     join(client, "coord/rwlocks/a/w")
@@ -142,6 +151,7 @@ def test_the_other_recipes_and_what_a_file_keeps(client: coord.Client, other: co
         ("config", "changed", "workers in /app/ changed by a direct write, which has no author"),
         ("queue", "failed", f"attempt 1 of job {job} of mail failed on {ME} with KeyError"),
         ("queue", "dead", f"job {job} of mail became a dead letter"),
+        ("operator", "run", f"{ME} requested a run of cleanup"),
         ("job", "started", f"{ME} started cleanup"),
     ]:
         assert expected in told
@@ -223,18 +233,13 @@ def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
 
 
 def test_the_process_key_is_minimal_and_can_be_turned_off(
-    client: coord.Client, connect: Callable[[], coord.Client], monkeypatch: pytest.MonkeyPatch
+    client: coord.Client, endpoint: str, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COORD_PROCESS_KEY", "0")
-    with connect() as anonymous, anonymous.lock("a"):
+    with coord.connect(endpoint, namespace=prefix) as anonymous, anonymous.lock("a"):
         lease = named_lease(client)
         (item,) = client.range("coord/processes/", prefix=True).items
         assert (item.lease, item.version, set(json.loads(item.value))) == (lease, 1, {"host", "pid", "started"})
-
-
-@pytest.fixture
-def connect(server: ServerProcess, prefix: bytes) -> Callable[[], coord.Client]:
-    return lambda: coord.connect(server.endpoint, namespace=prefix)
 
 
 def test_compaction_and_permissions(server_kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -16,7 +16,7 @@ from coord._client._blocking.leases.api import Leases
 from coord._client._blocking.maintenance import Maintenance
 from coord._client._blocking.watch import Watch
 from coord._client.background import BackgroundTask, BackgroundTasks, TaskFunction, health_listener
-from coord._client.client import PAGE_SIZE, SESSION_TTL, ClientBase
+from coord._client.client import HISTORY_SECONDS, PAGE_SIZE, SESSION_TTL, ClientBase
 from coord._client.leases.session import Session
 from coord._client.network_backend import BlockingBackend
 from coord._client.settings import Password, connection_settings
@@ -25,10 +25,12 @@ from coord._client.watch import OnCompacted
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import (
     DEFAULT,
     ClusterMember,
+    Default,
     DeleteResult,
     Health,
     KeyValue,
@@ -38,19 +40,24 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import span
+from coord._core.process_key import PROCESSES
 from coord._core.shared_leases import forget_shared_leases, shared_lease
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._wire.watch import WatchSpec
-from coord.errors import LeaseNotFound, UsageError
+from coord.errors import LeaseNotFound, PermissionDenied, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import client_deadline
 from coord.recipes._blocking._methods import Recipes
 
 if TYPE_CHECKING:
+    from coord._client.history.result import EventHistory
+if TYPE_CHECKING:
     from coord._client.operations.findings import Finding
 if TYPE_CHECKING:
     from coord._client.operations.inventory import Inventory
+if TYPE_CHECKING:
+    from coord.recipes._base.processes import ProcessInfo
 if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
 
@@ -397,6 +404,94 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         return self._background(health_listener(self._history.monitor, callback), name="listener").end
+
+    # --- the history
+
+    def history(
+        self,
+        name: str | bytes | None = None,
+        *,
+        max_revisions: int | Default | None = DEFAULT,
+        on_progress: Callable[[int, int], object] | None = None,
+        timeout: Timeout = HISTORY_SECONDS,
+    ) -> EventHistory:
+        """Return what has happened to locks and other recipes, by replaying the revisions that the store still has.
+
+        Provisional: this method and its result may change in a minor release.
+
+        Args:
+            name: A lock, election, service, configuration, queue or periodic job. Keys that the user may not read are
+                skipped. None selects everything, and requires permission to read the whole namespace.
+            max_revisions: How far to go back: by default 100,000 revisions for one name and 20,000 for everything. None
+                goes back to the last compaction. etcd delays writes during a replay, for longer the older its start is.
+            on_progress: Called with the number of revisions that have been read, and their total.
+            timeout: How long to wait for each step.
+
+        Raises:
+            UsageError: If the name is empty, or `max_revisions` is not positive.
+            PermissionDenied: If the user may read none of the keys.
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+
+        Example:
+            >>> import coord
+            >>> with coord.connect("memory://") as client, client.lock("invoices"):
+            ...     [event.action for event in (client.history("invoices")).events]
+            ['requested', 'acquired']
+        """
+        from coord._client._blocking.history.replay import replay
+        from coord._client.history.scope import Scope
+
+        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
+        return replay(self._connection, scope, max_revisions, on_progress)
+
+    def follow_history(
+        self, name: str | bytes | None = None, *, after: int = 0, timeout: Timeout = DEFAULT
+    ) -> Iterator[EventHistory]:
+        """Iterate over the history as it happens. Provisional: this method may change in a minor release.
+
+        It yields consecutive parts, several per second and often without events, so the loop can be left at any time.
+        Events that are seen within a second have exact times. The iteration survives outages. If revisions were
+        compacted before they could be read, it reports an event with the action "gap".
+
+        Args:
+            name: As for `history`.
+            after: Continue after this revision, such as the `revision` of an earlier result. 0 starts now.
+            timeout: How long to wait for each request.
+
+        Raises:
+            UsageError: If the name is empty, or the store has not reached `after`.
+            PermissionDenied: If the user may read none of the keys.
+            CallTimeout, Unavailable: If the server is unreachable at the start.
+            RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord._client.history.follow import Follower
+        from coord._client.history.scope import Scope
+
+        check_int(after, "after", minimum=0)
+        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
+        follower = Follower(self._backend, scope, after)
+        try:
+            yield run_blocking(follower.open())
+            while True:
+                yield run_blocking(follower.next())
+        finally:
+            follower.close()
+
+    def processes(self, *, timeout: Timeout = DEFAULT) -> dict[int, ProcessInfo]:
+        """Return the process behind each session lease, by lease ID. Provisional, like `history`.
+
+        A process is missing if it has turned its process key off or may not write it. The result is empty if this user
+        may not read those keys.
+
+        Raises:
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord.recipes._base.processes import parse_processes
+
+        try:
+            return parse_processes((self.range(PROCESSES, prefix=True, timeout=timeout)).items)
+        except PermissionDenied:
+            return {}
 
     # --- the cluster
 

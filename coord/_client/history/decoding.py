@@ -8,6 +8,7 @@ from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord._core.process_key import PROCESSES
+from coord.recipes._base.action_events import ActionDecoder, with_broken_locks
 from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of, valid_time
 from coord.recipes._base.keys import is_reserved
 from coord.recipes._base.processes import parse_process, parse_processes
@@ -17,7 +18,7 @@ from coord.recipes.locks.events import LockDecoder
 from coord.recipes.queue.events import QueueDecoder
 from coord.recipes.registry.events import ServiceDecoder
 
-_DECODERS: Final = (LockDecoder, ServiceDecoder, ConfigDecoder, QueueDecoder, PeriodicJobDecoder)
+_DECODERS: Final = (LockDecoder, ServiceDecoder, ConfigDecoder, QueueDecoder, PeriodicJobDecoder, ActionDecoder)
 _FAMILIES: Final = frozenset({family_of(PROCESSES), *(family for each in _DECODERS for family in each.families)})
 
 
@@ -68,7 +69,8 @@ class Decoding:
         events: list[HistoryEvent] = []
         for revision, group in groupby(changes, revision_of):
             events += self._decode_revision(revision, list(group))
-        return events, started | {each.revision: each.time for each in events if each.time is not None}
+        stamps = {each.revision: each.time for each in events if each.time is not None}
+        return with_broken_locks(events), started | stamps
 
     def _learn(self, items: Sequence[KeyValue]) -> dict[int, float]:
         """Note the process keys among `items`, and return their times by revision."""

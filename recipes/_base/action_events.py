@@ -1,0 +1,74 @@
+"""The history of operators' actions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from coord._core.model import EventKind, WatchEvent
+from coord.recipes._base.actions import ACTIONS_PREFIX, OperatorAction, parse_action
+from coord.recipes._base.events import Decoder, HistoryEvent, family_of, new_event, without_credentials
+from coord.recipes._base.processes import ProcessInfo
+
+_PREDICATES: Final = {
+    "pause": "paused {kind} {name}",
+    "resume": "resumed {kind} {name}",
+    "run": "requested a run of {name}",
+    "purge": "purged {name}",
+    "purge-dead": "purged the dead letters of {name}",
+    "retry": "retried job {target} of {name}",
+    "discard": "discarded job {target} of {name}",
+    "undrain": "removed the drain of {target} of {name}",
+    "revoke": "revoked lease {name}",
+}
+
+
+class ActionDecoder(Decoder):
+    """A revocation gives one event for each lock that it affected, so that it appears in that lock's history."""
+
+    families = (family_of(ACTIONS_PREFIX),)
+
+    def prefixes(self, name: bytes) -> Iterable[bytes]:
+        """See `Decoder.prefixes`."""
+        return (ACTIONS_PREFIX,)
+
+    def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
+        """See `Decoder.decode`."""
+        for change in changes:
+            if change.kind is EventKind.PUT and (record := parse_action(change.item)):
+                yield from _events(revision, record)
+
+
+def _events(revision: int, record: OperatorAction) -> Iterator[HistoryEvent]:
+    process, target = ProcessInfo(record.host, record.pid), without_credentials(record.target)
+    who = f"{record.user} on {process}" if record.user else str(process)
+    template = _PREDICATES.get(record.action, "applied {action} to {kind} {name}")
+    predicate = template.format(
+        action=record.action, kind=record.kind, name=record.name, target=target or "all instances"
+    )
+    for name, fence in record.locks or ((record.name, 0),):
+        message = f"{who} {predicate}" + (f", which held or waited for {name}" if fence else "")
+        yield new_event(
+            revision,
+            "operator",
+            name,
+            record.action,
+            message,
+            by=process,
+            who=who,
+            at=record.time,
+            subject=target,
+            fence=fence,
+        )
+
+
+def with_broken_locks(events: list[HistoryEvent]) -> list[HistoryEvent]:
+    """Name the operator in the loss of each lock that a later record explains."""
+    revoked = {(each.name, each.fence): each.who for each in events if each.kind == "operator" and each.fence}
+
+    def explain(event: HistoryEvent) -> HistoryEvent:
+        if event.action != "lease_ended" or (operator := revoked.get((event.name, event.fence))) is None:
+            return event
+        return event._replace(action="broken", message=f"{event.who} lost {event.name}: broken by {operator}")
+
+    return list(map(explain, events)) if revoked else events
