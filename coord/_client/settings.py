@@ -39,9 +39,11 @@ class Credentials:
 
     @property
     def login(self) -> tuple[str | None, str | None]:
-        """Return the user name and password."""
+        """Return the user name and password. As in etcdctl, a name may contain colons if the password is separate."""
+        if self.password:
+            return self.user or None, self.password
         name, _, password = (self.user or "").partition(":")
-        return name or None, self.password if self.password is not None else password or None
+        return name or None, password or self.password
 
     def secure(self, endpoints: str) -> tuple[str, Tls | None]:
         """Return the endpoints and their TLS settings.

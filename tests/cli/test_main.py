@@ -26,6 +26,11 @@ def test_version_option(capsys):
     assert run(capsys, "--version") == (0, f"coord {metadata.version('coord')}\n", "")
 
 
+def test_a_name_that_is_not_utf8_is_an_error(capsys):
+    code, _, err = run(capsys, "--endpoints", "http://127.0.0.1:1", "role", "add", "\udcff")
+    assert (code, "utf-8" in err) == (1, True)
+
+
 def test_versions_as_json(capsys):
     code, out, _ = run(capsys, "version", "-w", "json")
     assert code == 0

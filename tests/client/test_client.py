@@ -50,7 +50,7 @@ def test_the_variables_of_etcdctl_go_with_endpoints_from_the_environment(monkeyp
     assert settings("b:1") == (False, None, None, None)
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
     monkeypatch.setenv("ETCDCTL_PASSWORD", "other")
-    assert settings() == settings(user="me") == (False, "me", "other", None)
+    assert settings() == settings(user="me:p:w") == (False, "me:p:w", "other", None)
     assert settings(user="you")[2] is None
     monkeypatch.setenv("COORD_ENDPOINTS", "b:1")
     assert settings() == (False, None, None, None)

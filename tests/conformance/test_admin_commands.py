@@ -45,6 +45,8 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
     assert cli("user", "passwd", "shop")[0] == 2, "an empty password is refused"
     assert cli("role", "revoke-permission", "shop", "shop/", "--prefix=true")[0] == 0
     assert "permission denied" in cli("--user", "shop:changed", "--namespace", "", "get", "shop/apples")[2]
+    assert cli("user", "add", "system:node", "--new-user-password", "secret")[0] == 0
+    assert "permission denied" in cli("--user", "system:node", "--password", "secret", "get", "other")[2]
     for line in ("user revoke-role shop shop", "role delete shop", "user delete shop", "auth disable"):
         assert cli(*line.split())[::2] == (0, "")
 
