@@ -117,6 +117,7 @@ nav:
           - guides/timeouts.md
           - guides/processes.md
           - guides/monitoring.md
+          - guides/history.md
           - guides/testing.md
       - Integrations:
           - integrations/fastapi.md

@@ -11,6 +11,7 @@ from coord.cli.options import Options
 from coord.cli.parsing import Command
 
 if TYPE_CHECKING:
+    from coord.recipes._base.processes import ProcessInfo
     from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph, LockState, LockWait
 
@@ -21,23 +22,24 @@ if TYPE_CHECKING:
 def locks(options: Options, prefix: str) -> None:
     """List the holders and waiters of locks, and deadlocks."""
     with options.connect() as client:
-        graph = client.lock_graph(prefix)
+        graph, processes = client.lock_graph(prefix), client.processes()
     if options.json:
         output.as_json(_document(graph))
         return
-    rows = [_row(lock, each) for lock in graph.locks for each in lock.contenders]
+    rows = [_row(lock, each, processes.get(each.lease)) for lock in graph.locks for each in lock.contenders]
     label = ("label",) if any(row["label"] for row in rows) else ()
     output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since", *label))
     for cycle in graph.cycles():
         output.line(f"deadlock: {'; '.join(map(str, cycle))}")
 
 
-def _row(lock: LockState, each: Contender) -> dict[str, Any]:
+def _row(lock: LockState, each: Contender, process: ProcessInfo | None) -> dict[str, Any]:
+    owner = str(each.owner) or f"lease {each.lease:x}"
     return {
         "name": lock.name,
         "mode": "election" if lock.is_election else each.mode,
         "state": ("leads" if lock.is_election else "holds") if each.holds else "waits",
-        "owner": str(each.owner) or f"lease {each.lease:x}",
+        "owner": f"{owner} on {process}" if process and not each.owner.host else owner,
         "since": each.owner.since,
         "label": each.owner.label,
     }
