@@ -78,7 +78,7 @@ def dead(options: Options, name: str) -> None:
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "reason", "value"))
 
 
-@app.command(example="coord queue show mail 48de621ff02a28d2-2-1")
+@app.command(example="coord queue show mail 48de621ff02a28d2-2-000001")
 @_name_argument
 @click.argument("job_id", metavar="ID", help="Id of the job.")
 @click.pass_obj
