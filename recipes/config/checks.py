@@ -17,7 +17,7 @@ from typing import Any, Final
 from coord.errors import ConfigInvalid
 from coord.recipes._base.records import none_if_invalid
 from coord.recipes.config.json_schema import FORMATS, LIMITS, TYPES, entry_digest
-from coord.recipes.config.schema import Leaf, decode
+from coord.recipes.config.schema import Leaf, as_record, decode
 
 MAX_NAMES: Final = 5
 """The number of processes that a message names."""
@@ -60,7 +60,7 @@ def _field_schema(schema: Any, path: str) -> Any:
     for name in path.split("/"):
         if schema is False or schema == {}:
             break
-        parent = schema["anyOf"][0] if _is_nullable(schema) else schema
+        parent = _without_null(schema)
         other = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
         schema = parent.get("properties", {}).get(name, other)
     return schema
@@ -70,20 +70,31 @@ def _is_nullable(schema: Any) -> bool:
     return bool(schema.get("anyOf", [])[1:] == [{"type": "null"}])
 
 
+def _without_null(schema: Any) -> Any:
+    return schema["anyOf"][0] if _is_nullable(schema) else schema
+
+
 @none_if_invalid
 def _problem(schema: Any, text: str) -> str | None:
     """Return why a process with this schema rejects the text, or None if it may accept it."""
-    from pydantic_core import SchemaError, SchemaValidator, ValidationError
-
     if schema is False:
         return "no such field"
-    value = decode(text, Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema)))
+    return _value_problem(schema, decode(text, Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema))))
+
+
+def _value_problem(schema: Any, value: Any) -> str | None:
+    from pydantic_core import SchemaError, SchemaValidator, ValidationError
+
     try:
         SchemaValidator(_core_schema(schema)).validate_json(json.dumps(value))
     except SchemaError:
         return None
     except ValidationError as error:
         return error.errors()[0]["msg"]
+    entries = _without_null(schema).get("x-entries", {})
+    for name, each in (as_record(value) or {}).items():
+        if (entry := entries.get(entry_digest(name))) and (problem := _value_problem(entry, each)):
+            return f"{name}: {problem}"
     return None
 
 

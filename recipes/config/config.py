@@ -40,7 +40,7 @@ from coord.recipes.config.history import (
 )
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
-from coord.recipes.config.reports import ConfigStatus, Reporter, read_reports, read_schemas
+from coord.recipes.config.reports import ConfigStatus, Reporter, loss_warnings, read_reports, read_schemas
 from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
@@ -235,9 +235,13 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     def kept(self) -> Mapping[str, str]:
         """The raw values that the store has lost and this process still uses, by path. Normally empty.
 
-        ``update_stored(config.kept)`` stores them again.
+        ``update_stored(config.kept)`` stores them again. Because that replaces a map, the entries of a kept map that
+        have been stored since are included.
         """
-        return dict(self._state().kept)
+        state = self._state()
+        stored = self._keys.field_texts(state.items.values())
+        entries = {path: text for path, text in stored.items() if state.kept.keys() & parent_paths(path)}
+        return {**state.kept, **entries}
 
     @property
     def stale(self) -> bool:
@@ -406,18 +410,21 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         accepted, since a process may have another source for the field.
 
         Returns:
-            Warnings: fields that no process knows, or the reason why the values could not be checked.
+            Warnings: fields that no process knows, values that the store has lost, or the reason why the values could
+            not be checked.
 
         Raises:
             ConfigInvalid: If a value is refused. The message names the processes.
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
+        retrier = self._retrier(timeout)
         try:
-            published = await run_async(read_schemas(self._retrier(timeout), self._keys.prefix))
+            reports = await run_async(read_reports(retrier, self._keys.prefix))
+            published = await run_async(read_schemas(retrier, self._keys.prefix, reports))
         except PermissionDenied:
             return ("not checked: this user may not read coord/config-status/ and coord/config-schemas/",)
         values = {path: text for path, text in texts.items() if text is not None and path != ROLLOUT_PATH}
-        return tuple(check_texts(values, published))
+        return (*check_texts(values, published), *loss_warnings(reports))
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
         """Return the revision that each running process has applied, or why it rejected one.
@@ -555,7 +562,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return texts if self._following is None else over_kept(self._state().kept, texts)
 
     def _is_kept(self, path: str) -> bool:
-        kept = self.kept
+        kept = self._state().kept
         return apply_texts(kept, {path: None}) != kept
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:

@@ -11,7 +11,7 @@ import logging
 import random
 import secrets
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property
@@ -28,7 +28,7 @@ from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier, read_keys
 from coord.recipes._base.view import FollowTask
-from coord.recipes.config.checks import Published
+from coord.recipes.config.checks import Published, describe_processes
 from coord.recipes.config.schema import Record, describe_rejection
 from coord.recipes.config.state import ConfigMirror, ConfigState
 
@@ -108,13 +108,21 @@ async def read_all_reports(retrier: Retrier) -> dict[str, tuple[ProcessStatus, .
     return {prefix: _parse_reports(each) for prefix, each in items.items()}
 
 
-async def read_schemas(retrier: Retrier, prefix: bytes) -> Published:
-    """Read the schemas of the running processes."""
+async def read_schemas(retrier: Retrier, prefix: bytes, reports: Iterable[ProcessStatus]) -> Published:
+    """Read the schemas that these processes use."""
     names = defaultdict(list)
-    for report in await read_reports(retrier, prefix):
+    for report in reports:
         names[_schema_key(prefix, report.schema)].append(report.name)
     found = await read_keys(retrier.txn, list(names))
     return [(_parse_schema(found[key]) if key in found else None, each) for key, each in names.items()]
+
+
+def loss_warnings(reports: Sequence[ProcessStatus]) -> list[str]:
+    """Return a warning if processes use values that the store has lost."""
+    fields = sorted({path for each in reports for path in each.kept})
+    names = describe_processes([each.name for each in reports if each.kept])
+    advice = "Store them again: until then, deleting them has no effect, and a restart drops them"
+    return [f"the store has lost {', '.join(fields)}, which are still in use by {names}. {advice}"] if fields else []
 
 
 def _parse_reports(items: Iterable[KeyValue]) -> tuple[ProcessStatus, ...]:

@@ -136,6 +136,7 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
         assert (config.current, view.pick().address) == (Settings(1, 2), "a:1")
         until(lambda: any(each.check == "config" for each in client.doctor()), "doctor reports it")
+        assert "lost level, twin" in config.check({"level": None})[-1]
         config.update_stored(config.kept)
         assert (config.error, config.stored().texts) == (None, {"level": "1", "twin": "2"})
 

@@ -126,7 +126,7 @@ def test_input_that_a_model_converts_is_not_refused() -> None:
     [
         (Plain, [*Plain.model_fields, "db/port", "table/a", "unknown"]),
         (Environment, ["whole"]),
-        (dict, ["truth", "text", "whole", "listed", "db/port", "any"]),
+        (dict, ["truth", "text", "whole", "listed", "db", "db/port", "any"]),
     ],
 )
 def test_without_custom_code_the_check_agrees_with_the_process(model: Any, paths: list[str]) -> None:

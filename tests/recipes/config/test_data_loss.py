@@ -54,6 +54,16 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         assert (opened.current, opened.error) == (Settings(), None)
 
 
+def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(client: Client) -> None:
+    with config(client, dict) as opened:
+        opened.update(limits={"ann": 1, "bob": 2})
+        lose_data(client)
+        catch_up(opened)
+        opened.update({"limits/ann": 3, "limits/eve": 4})
+        opened.update_stored(opened.kept)
+        assert (opened.current["limits"], opened.kept) == ({"ann": 3, "bob": 2, "eve": 4}, {})
+
+
 def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
