@@ -310,7 +310,9 @@ class AsyncConnection(_AsyncOwner):
         return pool
 
     def _failover(self, attempts: Attempts) -> AsyncFailover | None:
-        return None if self.core.patient or attempts.pinned else AsyncFailover(self.core, attempts, self._pool)
+        fixed = attempts.pinned or len(self.core.endpoints.all) == 1
+        waits = self.core.patient and not attempts.call.repeatable
+        return None if fixed or waits else AsyncFailover(self.core, attempts, self._pool)
 
     async def _connect(self, pool: AsyncPool, attempts: Attempts, failover: AsyncFailover | None) -> None:
         """Check that the server responds before sending anything, on a new or an idle connection.

@@ -62,7 +62,7 @@ class AsyncFailover:
         attempts = self._attempts
         if attempts.earlier and (answer := await self.earlier_answer()) is not None:
             return answer
-        leaves = not attempts.once and (attempts.call.repeatable or not attempts.call.write)
+        leaves = attempts.call.repeatable or not (attempts.once or attempts.call.write)
         call = await self._pool.begin(path, message, attempts.deadline, metadata, self.stop_connecting)
         try:
             return await self._wait(call, math.inf if until is None or until == attempts.deadline else until, leaves)

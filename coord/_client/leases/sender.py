@@ -48,7 +48,7 @@ class RequestSender:
 
     The connection selects the endpoint, logs in and reads the response. It is not shared with the client's calls. Each
     request is attempted once, because the keeper handles retries. While a request is slow, further ones avoid its
-    endpoint.
+    endpoint. If that member is silent and another one responds, a `repeatable` request fails early.
 
     Args:
         settings: The endpoints and credentials.

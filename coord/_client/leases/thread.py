@@ -170,15 +170,17 @@ class KeeperThread:
             logger.debug("%s failed: %s", type(request).__name__, error)
 
     def _call_for(self, request: Request) -> Call[Any]:
+        # Only requests that a caller may be waiting for are `repeatable`: looking for another member costs connections.
         match request:
             case Grant():
-                return calls.grant(request.ttl, request.lease)._replace(metadata=self._owner_metadata(request.bound))
+                grant = calls.grant(request.ttl, request.lease)
+                return grant._replace(metadata=self._owner_metadata(request.bound), repeatable=True)
             case Renew():
                 return calls.keep_alive(request.lease)._replace(metadata=self._owner_metadata(request.bound))
             case Revoke():
-                return calls.revoke(request.lease)
+                return calls.revoke(request.lease)._replace(repeatable=True)
             case Commit():
-                return calls.txn(request.txn, self._namespace)
+                return calls.txn(request.txn, self._namespace, repeatable=request.txn.writes)
         raise AssertionError(f"unknown request {request!r}")
 
     def _owner_metadata(self, bound: bool) -> tuple[tuple[str, str], ...]:

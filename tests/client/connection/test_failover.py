@@ -175,6 +175,28 @@ def test_a_late_release_does_not_end_the_next_hold(
     assert held.key != released.key
 
 
+@pytest.mark.parametrize("connected", [False, True])
+def test_a_lease_is_requested_from_another_member(
+    members: Members, monkeypatch: pytest.MonkeyPatch, connected: bool
+) -> None:
+    monkeypatch.setattr("coord._client.leases.renewal.INTERVAL_LIMIT", 1000)
+    monkeypatch.setattr(dialing, "PATIENT_SECONDS", 1000)
+    with coord.connect(members.urls, timeout=SECONDS) as client:
+        if connected:
+            client.session(600)
+        members.first.set_link(Link.DOWN)
+        assert client.session(8000).remaining()
+
+
+def test_a_registration_is_written_to_another_member(members: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord._client.leases.declarations.REQUEST_SECONDS", 1000)
+    with coord.connect(members.urls, timeout=SECONDS) as client:
+        client.session(600)
+        members.first.set_link(Link.DOWN)
+        with client.register("orders", "127.0.0.1:1", ttl=600):
+            assert members.direct.instances("orders")
+
+
 # --- one address in front of several members
 
 
@@ -209,6 +231,19 @@ def test_which_failures_retire_a_connection(kind: str, balancer: Answering, monk
         assert retires(statuses.TIMED_OUT, after=7, waited=7)
         assert retires(statuses.NO_LEADER, after=2.1, waited=0)
         pool.close()
+
+
+def test_a_connection_that_is_in_use_when_it_is_retired_is_not_reused(balancer: Answering) -> None:
+    pool = Pool(balancer.endpoint)
+    call = pool.begin("/a/b", b"", None, (), lambda: False)
+    opened = now()
+    until(lambda: now() > opened, "the clock advances")
+    pool.failed(statuses.NO_LEADER, now())
+    assert isinstance(call.wait(now() + SECONDS), bytes)
+    call.close()
+    pool.call("/a/b", b"", None, ())
+    pool.close()
+    assert len(balancer.connections) == 2
 
 
 def test_a_timeout_moves_new_calls_but_not_those_in_progress(balancer: Answering) -> None:

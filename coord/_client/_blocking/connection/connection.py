@@ -229,7 +229,9 @@ class Connection(_Owner):
         return pool
 
     def _failover(self, attempts: Attempts) -> Failover | None:
-        return None if self.core.patient or attempts.pinned else Failover(self.core, attempts, self._pool)
+        fixed = attempts.pinned or len(self.core.endpoints.all) == 1
+        waits = self.core.patient and not attempts.call.repeatable
+        return None if fixed or waits else Failover(self.core, attempts, self._pool)
 
     def _connect(self, pool: Pool, attempts: Attempts, failover: Failover | None) -> None:
         """Check that the server responds before sending anything, on a new or an idle connection.

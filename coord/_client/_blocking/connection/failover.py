@@ -49,7 +49,7 @@ class Failover:
         attempts = self._attempts
         if attempts.earlier and (answer := self.earlier_answer()) is not None:
             return answer
-        leaves = not attempts.once and (attempts.call.repeatable or not attempts.call.write)
+        leaves = attempts.call.repeatable or not (attempts.once or attempts.call.write)
         call = self._pool.begin(path, message, attempts.deadline, metadata, self.stop_connecting)
         try:
             return self._wait(call, math.inf if until is None or until == attempts.deadline else until, leaves)
