@@ -7,7 +7,7 @@ COPY coord coord
 COPY recipes recipes
 COPY integrations integrations
 RUN python -m venv --without-pip /usr/local/coord \
-    && python -m pip --python /usr/local/coord/bin/python install --no-cache-dir ".[discovery,tls,jwt]"
+    && python -m pip --python /usr/local/coord/bin/python install --no-cache-dir ".[discovery,tls,jwt,console]"
 
 FROM python:3.13-slim-bookworm
 COPY --from=build /usr/local/coord /usr/local/coord

@@ -61,6 +61,22 @@ services:
       coord2: {condition: service_healthy}
       coord3: {condition: service_healthy}
 
+  # Optional: docker compose --profile console. It needs a token file and a cluster with users.
+  console:
+    <<: *container
+    profiles: [console]
+    command: [ui, --host=0.0.0.0, --token-file=/run/secrets/console-token]
+    environment:
+      COORD_ENDPOINTS: etcd://coord1:2379,coord2:2379,coord3:2379
+    ports: ["127.0.0.1:2378:2378"]
+    secrets: [console-token]
+    healthcheck:
+      disable: true
+
+secrets:
+  console-token:
+    file: ./console-token
+
 volumes:
   coord1:
   coord2:

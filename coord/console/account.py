@@ -7,8 +7,9 @@ import hashlib
 import secrets
 import time
 from collections import defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from coord import Client, aio
@@ -16,12 +17,13 @@ from coord.console.cache import ReadCache
 from coord.console.charts import Sample
 from coord.console.feed import Feed
 from coord.console.masking import clip
-from coord.errors import AuthenticationFailed, CoordError, PermissionDenied, Unsupported, UsageError
+from coord.errors import AuthenticationFailed, CoordError, PermissionDenied, RequestRefused, Unsupported, UsageError
 from coord.types import Header, Inventory, ServerStatus
 
 SAMPLE_INTERVAL: Final = 2.0
 SAMPLES: Final = 150
 _SAMPLED_QUEUES: Final = 50
+_KEPT_PAGES: Final = 32
 
 
 class Account:
@@ -31,15 +33,21 @@ class Account:
         client: The user's client.
         blocking_client: For reads that run in a thread, because parsing thousands of records would delay every page.
         user: The name of the user; None if the cluster has no users.
+        ended: Whether authentication has been turned on or off since the account was opened.
+        last_contact: The Unix time at which the cluster last served a read.
+        pages: The variables of recently shown pages, and their Unix times.
         status: The latest status of the endpoint in use.
         ticks: Incremented on every sample and every change made through the console.
         rates: Recent numbers of events per second.
         depths: Recent numbers of unfinished jobs, by queue.
     """
 
-    def __init__(self, user: str | None, **options: Any) -> None:
+    def __init__(self, user: str | None, options: Mapping[str, Any], *, check_auth: bool) -> None:
         self.user = user
-        self.client, self.blocking_client = aio.Client(user=user, **options), Client(user=user, **options)
+        self.client, self.blocking_client = aio.Client(**options), Client(**options)
+        self.ended, self.last_contact = False, time.time()
+        self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}
+        self._check_auth = partial(_has_users, self.client, options) if check_auth else None
         self.cache, self.feed = ReadCache(), Feed(self.client, user)
         self.status = ServerStatus(Header())
         self.ticks = 0
@@ -56,7 +64,7 @@ class Account:
         error = self._error or self.feed.error
         if error is None or isinstance(error, AuthenticationFailed | PermissionDenied):
             return None  # the page itself reports these
-        return f"The cluster is unreachable: {clip(error, 200)}."
+        return f"The cluster is unreachable: {clip(error, 200)}. See the Cluster page."
 
     async def ready(self) -> None:
         """Wait until the watch has started.
@@ -67,6 +75,13 @@ class Account:
         await self.feed.started.wait()
         if error := self._error or self.feed.error:
             raise error.with_traceback(None)
+
+    def keep_page(self, key: Hashable, variables: dict[str, Any]) -> None:
+        """Keep the data of a page, to show it during an outage."""
+        self.pages.pop(key, None)
+        self.pages[key] = (variables, time.time())
+        if len(self.pages) > _KEPT_PAGES:
+            del self.pages[next(iter(self.pages))]
 
     async def inventory(self) -> Inventory | None:
         """Return the names of all objects, or None if they are still being read."""
@@ -93,6 +108,9 @@ class Account:
     async def _check_connection(self) -> None:
         with suppress(PermissionDenied):
             await self.client.range(b"coord", count_only=True, timeout=3)  # linearizable, so it needs a quorum
+        self.last_contact = time.time()
+        if self._check_auth is not None and await self._check_auth() != (self.user is not None):
+            self.ended = True
         self.status = await self.client.status(timeout=3)
 
     async def _sample_depths(self) -> None:
@@ -116,30 +134,56 @@ class Account:
 
 
 class Accounts:
-    """Creates at most one `Account` for each user. `options` are the arguments of its clients."""
+    """Creates at most one `Account` for each user.
 
-    def __init__(self, **options: Any) -> None:
-        self._options = options
+    Args:
+        options: The arguments of the clients.
+        require_users: Refuse a cluster without authentication.
+
+    Attributes:
+        has_credentials: Whether a client that does not log in may still be a user, usually through its certificate.
+    """
+
+    def __init__(self, options: Mapping[str, Any], *, require_users: bool) -> None:
+        self._options, self._require_users = options, require_users
+        self.has_credentials = True
         self._salt = secrets.token_bytes(16)
-        self._open: dict[tuple[str, bytes] | None, Account] = {}
+        self._open: dict[tuple[str | None, bytes], Account] = {}
 
-    async def anonymous(self) -> Account | None:
-        """Return the account for a cluster without users, or None if a login is required.
+    def connect(self) -> aio.Client:
+        """Return a new client that does not log in."""
+        return aio.Client(**self._options)
+
+    async def has_users(self) -> bool:
+        """Return whether authentication is enabled.
 
         Raises:
+            UsageError: If it is required but not enabled.
             CoordError: If the cluster is unreachable.
         """
-        async with aio.Client(**self._options) as client:
-            try:
-                with suppress(Unsupported):  # etcd 3.4
-                    if (await client.auth.status()).enabled:
-                        return None
-                await client.range(b"coord", count_only=True)
-            except (AuthenticationFailed, PermissionDenied):
-                return None
-        if None not in self._open:
-            self._open[None] = Account(None, **self._options)
-        return self._open[None]
+        async with self.connect() as client:
+            self.has_credentials = bool(client.user)
+            enabled = await _has_users(client, self._options)
+        if self._require_users and not enabled:
+            raise UsageError(
+                "a console that other hosts can reach needs a cluster with users; see `coord auth enable --help`"
+            )
+        return enabled
+
+    async def without_login(self, *, certificate: bool) -> Account | None:
+        """Return the account for a cluster without users, or if allowed that of the client certificate; else None.
+
+        Raises:
+            CoordError: If the cluster is unreachable, or has no users although they are required.
+        """
+        if not await self.has_users():
+            return await self._account(None, None)
+        if certificate:
+            with suppress(RequestRefused, AuthenticationFailed):  # the certificate names no user
+                async with self.connect() as client:
+                    await client.auth.user_roles(client.user)
+                    return await self._account(client.user, None)
+        return None
 
     async def log_in(self, user: str, password: str) -> Account:
         """Verify a password with the cluster, and return the user's account.
@@ -148,17 +192,41 @@ class Accounts:
             AuthenticationFailed: If the user or the password is wrong.
             CoordError: If the cluster is unreachable.
         """
-        if not user.isprintable() or not user or password.encode("utf-8", "replace").decode() != password:
+        if not (user and password and user.isprintable()) or password.encode("utf-8", "replace").decode() != password:
             raise AuthenticationFailed("invalid user or password")
+        if not await self.has_users():  # any password would be accepted
+            raise AuthenticationFailed("this cluster has no users; reload the page")
         async with aio.Client(user=user, password=password, **self._options) as client:
             await client.auth.user_roles(user)
+        return await self._account(user, password)
+
+    async def _account(self, user: str | None, password: str | None) -> Account:
         # The password is part of the key, so sessions from before a password change do not get the new client.
-        key = (user, hashlib.blake2b(password.encode(), key=self._salt).digest())
-        if key not in self._open:
-            self._open[key] = Account(user, password=password, **self._options)
-        return self._open[key]
+        key = (user, hashlib.blake2b((password or "").encode(), key=self._salt).digest())
+        previous = self._open.get(key)
+        if previous is not None and not previous.ended:
+            return previous
+        options = {**self._options, **({} if password is None else {"user": user, "password": password})}
+        # Once authentication is turned on, a client without a token would silently act as its certificate's user.
+        check_auth = self._require_users or self.has_credentials
+        account = self._open[key] = Account(user, options, check_auth=check_auth)
+        if previous is not None:
+            await previous.close()
+        return account
 
     async def retain(self, used: Collection[Account | None]) -> None:
         """Close all other accounts."""
         unused = [self._open.pop(key) for key, account in list(self._open.items()) if account not in used]
         await asyncio.gather(*(account.close() for account in unused))
+
+
+async def _has_users(client: aio.Client, options: Mapping[str, Any]) -> bool:
+    try:
+        with suppress(Unsupported):
+            return (await client.auth.status(timeout=3)).enabled
+        # etcd 3.4 has no status call, and a plain read would succeed with a certificate.
+        async with aio.Client(**{**options, "user": "coord-console", "password": secrets.token_hex()}) as stranger:
+            await stranger.range(b"coord", count_only=True, timeout=3)
+    except (AuthenticationFailed, PermissionDenied):
+        return True
+    return False

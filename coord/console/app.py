@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -19,12 +21,23 @@ from starlette.types import Receive, Scope, Send
 
 from coord.console import charts
 from coord.console.account import Account, Accounts
+from coord.console.cache import PATIENCE
 from coord.console.commands import connection_options
 from coord.console.formatting import FILTERS, decode_params, encode_params
 from coord.console.masking import MASK, Values, clip
 from coord.console.page import Action, PageRequest, View, audit_log
 from coord.console.pages import cluster, config, keys, locks, overview, queues, services
-from coord.console.security import LOOPBACK_HOSTS, RESPONSE_HEADERS, BrowserSession, matches, refusal
+from coord.console.security import (
+    LOGIN_WINDOW,
+    LOOPBACK_HOSTS,
+    RESPONSE_HEADERS,
+    BrowserSession,
+    LoginLimit,
+    matches,
+    normalize_url,
+    refusal,
+    split_host,
+)
 from coord.errors import (
     AuthenticationFailed,
     ConfigConflict,
@@ -47,6 +60,7 @@ ACTIONS: Final[dict[str, Action]] = {
 _HERE: Final = Path(__file__).parent
 _STATIC: Final = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _MAX_BODY: Final = 16 * 2**20
+_MAX_TOKEN_BODY: Final = 2**16
 _MIN_TOKEN_LENGTH: Final = 16
 
 
@@ -64,9 +78,12 @@ class Console:
         show_values: Start each session with "Show values" turned on.
         token: The secret that a browser must present once, as ``?token=...``. Random by default.
         allowed_hosts: The host names, without ports, under which the console may be reached.
+        public_url: The URL that browsers use, if there is a proxy. Its host is allowed, and no other Origin.
+        require_users: Show nothing unless the cluster has authentication enabled.
+        certificate_user: Let everyone who has the token act as the user of the client certificate, without a login.
 
     Raises:
-        UsageError: If the token is shorter than 16 characters.
+        UsageError: If the token is shorter than 16 characters, or `public_url` is malformed.
     """
 
     def __init__(
@@ -79,6 +96,9 @@ class Console:
         show_values: bool = False,
         token: str | None = None,
         allowed_hosts: Collection[str] = LOOPBACK_HOSTS,
+        public_url: str | None = None,
+        require_users: bool = False,
+        certificate_user: bool = False,
     ) -> None:
         self.token = secrets.token_urlsafe(32) if token is None else token
         if len(self.token) < _MIN_TOKEN_LENGTH:
@@ -86,7 +106,12 @@ class Console:
         self._write = write
         self._show_values = show_values
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
-        self._accounts = Accounts(url=url, namespace=namespace, tls=tls, timeout=5)
+        self.public_url = None if public_url is None else normalize_url(public_url)
+        self._namespace = os.environ.get("COORD_NAMESPACE", "") if namespace is None and url is None else namespace
+        options = {"url": url, "namespace": namespace, "tls": tls, "timeout": 5}
+        self._accounts = Accounts(options, require_users=require_users)
+        self._certificate_user = certificate_user and tls is not None and tls.cert is not None
+        self._logins = LoginLimit()
         self._connection_options = connection_options(url, tls)
         self._sessions: dict[str, BrowserSession] = {}
         self._templates = _compile_templates()
@@ -96,6 +121,15 @@ class Console:
 
     async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
+
+    async def check(self) -> None:
+        """Check that the cluster responds, and that it has users if they are required.
+
+        Raises:
+            UsageError: If it has no users although they are required.
+            CoordError: If it is unreachable.
+        """
+        await self._accounts.has_users()
 
     async def close(self) -> None:
         """End all sessions and close their clients."""
@@ -118,62 +152,106 @@ class Console:
             await send({"type": "websocket.close"})
 
     async def _respond(self, request: Request) -> Response:
-        if reason := refusal(request.method, request.headers, self._allowed_hosts):
+        if reason := refusal(request.method, request.headers, self._allowed_hosts, self.public_url):
             return PlainTextResponse(reason, 403)
         path, params = _path(request), decode_params(request.scope["query_string"])
         if path in _STATIC:
             return Response((_HERE / "static" / path).read_bytes(), media_type=_STATIC[path])
-        if matches(params.pop("token", ""), self.token):
-            return await self._admit(request, f"{path}?{encode_params(params)}" if path in VIEWS else "")
+        token = params.pop("token", "")
+        target = _own_page(f"{path}?{encode_params(params)}")
+        if matches(token, self.token):
+            return await self._admit(request, target)
         session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
         if session is None or session.expired:
-            return self._render(request, "login.html", 401, needs_token=True)
+            return await self._ask_for_token(request, target)
         session.last_seen = time.monotonic()
         if request.method == "POST":
-            form = await _read_form(request)
+            form = await _read_form(request, _MAX_BODY)
+            if path == "login" and matches(form.get("token", ""), self.token):  # another tab has sent it first
+                return await self._admit(request, _own_page(form.get("next", "")))
             if not matches(form.pop("csrf", ""), session.csrf):
                 return PlainTextResponse("The CSRF token is missing or invalid. Reload the page.", 403)
             params = decode_params(form.pop("state", "")) | form
+            session.target = _own_page(params.get("next", session.target))
+        elif path in VIEWS:
+            session.target = target
         try:
             return await self._route(request, session, path, params)
         except AuthenticationFailed as error:  # a wrong or changed password, or authentication was just enabled
-            session.account = None
-            await self._release_accounts()
-            return self._render(request, "login.html", 401, error=error, csrf=session.csrf)
+            await self._log_out(session)
+            return self._login_form(request, session, 401, error)
         except CoordError as error:
+            if path == "cluster" and _status_of(error) == 503:
+                return await self._outage(request, session, error)
             return self._error(request, session, _status_of(error), error)
 
     async def _route(self, request: Request, session: BrowserSession, path: str, params: dict[str, str]) -> Response:
         if request.method == "POST" and path == "login":
-            account = await self._accounts.log_in(params.get("user", ""), params.get("password", ""))
-            self._sessions.pop(session.id, None)  # another user may have planted or seen the old cookie
-            session = BrowserSession(account=account, show_values=self._show_values)
-            self._sessions[session.id] = session
-            return _redirect(request, session, "")
+            return await self._log_in(request, session, params.get("user", ""), params.get("password", ""))
         if request.method == "POST" and path == "logout":
-            session.account = None
-            await self._release_accounts()
+            await self._log_out(session)
             return RedirectResponse(_base(request) + "/", 303)
-        if session.account is None:
-            session.account = await self._accounts.anonymous()
-        if session.account is None:
-            return self._render(request, "login.html", 401, csrf=session.csrf)
-        if "x-refresh" in request.headers and (problem := session.account.problem):
-            return PlainTextResponse(problem.encode("utf-8", "backslashreplace"), 503)
+        if session.account is None or session.account.ended:
+            session.account = None
+            session.account = await self._accounts.without_login(certificate=session.certificate)
+            if session.account is None:
+                return self._login_form(request, session, 401)
+            if session.account.user:
+                audit_log.info("%r from %s: logged in with the certificate", session.account.user, _peer(request))
         values = Values(session.account.feed.schemas, session.show_values, session.revealed)
         page = PageRequest(session.account, params, _base(request), path, _peer(request), values)
         if request.method == "POST" and path == "values":
             _set_visibility(session, page)
-            return _redirect(request, session, _own_page(page.text("next")))
-        await session.account.ready()  # the schemas are known from here on
+            return self._redirect(request, session, session.target)
         if path in ACTIONS:
+            await session.account.ready()  # the schemas are known from here on
             return await self._act(request, session, page, ACTIONS[path])
         if path not in VIEWS:
             return self._error(request, session, 404, "There is no such page.")
-        variables, counts = await asyncio.gather(VIEWS[path](page), overview.counts(session.account))
-        return self._render(
-            request, f"{path or 'overview'}.html", page=page, session=session, counts=counts, **variables
-        )
+        return await self._show(request, session, page)
+
+    async def _show(self, request: Request, session: BrowserSession, page: PageRequest) -> Response:
+        """Render a page. During an outage it has its last data, marked as stale."""
+        account, view = page.account, VIEWS[page.path]
+        render = partial(self._render, request, f"{page.path or 'overview'}.html", page=page, session=session)
+        key = (page.target, page.values)
+        try:
+            await account.ready()
+            variables, counts = await asyncio.gather(view(page), overview.counts(account))
+        except CoordError as error:
+            if _status_of(error) != 503 or page.path == "cluster":
+                raise
+            kept = account.pages.get(key)
+            if kept is None and account.feed.revision:
+                with suppress(CoordError, TimeoutError):  # some pages need only what the watch has delivered
+                    kept = (await asyncio.wait_for(view(page), 2 * PATIENCE), account.last_contact)
+            if kept is None:
+                raise
+            problem = account.problem or f"The cluster did not respond: {clip(error, 200)}."
+            return render(stale=problem, data_time=kept[1], **kept[0])
+        account.keep_page(key, variables | {"counts": counts})
+        return render(stale=account.problem or "", counts=counts, **variables)
+
+    async def _outage(self, request: Request, session: BrowserSession, error: CoordError) -> Response:
+        """Show which servers respond. This needs only the token, because nobody can log in without a quorum."""
+        if session.account is not None:
+            variables = await cluster.outage(session.account.client)
+        elif self._accounts.has_credentials and not session.certificate:
+            return self._error(request, session, 503, error)
+        else:
+            async with self._accounts.connect() as client:
+                variables = await cluster.outage(client)
+        return self._render(request, "outage.html", session=session, **variables)
+
+    async def _ask_for_token(self, request: Request, target: str) -> Response:
+        error = None
+        if request.method == "POST" and _path(request) == "login":
+            form = await _read_form(request, _MAX_TOKEN_BODY)
+            target = _own_page(form.get("next", ""))
+            if matches(form.get("token", "").strip(), self.token):
+                return await self._admit(request, target)
+            error = "The token is wrong." if "token" in form else "The session has ended."
+        return self._render(request, "login.html", 401, needs_token=True, target=target, error=error)
 
     async def _admit(self, request: Request, target: str) -> Response:
         """Exchange the token for a cookie and remove it from the address bar."""
@@ -181,8 +259,44 @@ class Console:
         if session is None or session.expired:
             session = BrowserSession(show_values=self._show_values)
             self._sessions[session.id] = session
+        session.certificate = self._certificate_user
         await self._release_accounts()
-        return _redirect(request, session, target)
+        return self._redirect(request, session, target)
+
+    async def _log_in(self, request: Request, session: BrowserSession, user: str, password: str) -> Response:
+        name, peer = clip(user), _peer(request)
+        await self._log_out(session)
+        if not self._logins.admit(name, peer):
+            audit_log.warning("%r from %s: login refused after too many failures", name, peer)
+            response = self._login_form(request, session, 429, "Too many failed logins. Try again in a minute.")
+            response.headers["Retry-After"] = str(LOGIN_WINDOW)
+            return response
+        try:
+            account = await self._accounts.log_in(user, password)
+        except CoordError as error:
+            audit_log.warning("%r from %s: login failed: %s", name, peer, type(error).__name__)
+            raise
+        self._logins.forget(name, peer)
+        audit_log.info("%r from %s: logged in", name, peer)
+        self._sessions.pop(session.id, None)  # another user may have planted or seen the old cookie
+        renewed = BrowserSession(account=account, show_values=self._show_values)
+        self._sessions[renewed.id] = renewed
+        return self._redirect(request, renewed, session.target)
+
+    async def _log_out(self, session: BrowserSession) -> None:
+        session.account, session.certificate = None, False
+        session.show_values, session.revealed = self._show_values, frozenset()
+        await self._release_accounts()
+
+    def _login_form(self, request: Request, session: BrowserSession, status: int, error: object = None) -> Response:
+        return self._render(request, "login.html", status, error=error, csrf=session.csrf, target=session.target)
+
+    def _redirect(self, request: Request, session: BrowserSession, target: str) -> Response:
+        """Redirect to a page and set the session cookie."""
+        response = RedirectResponse(f"{_base(request)}/{target}".removesuffix("?"), 303)
+        secure = (self.public_url or request.scope["scheme"]).startswith("https")
+        response.set_cookie(_cookie_name(request), session.id, path=_base(request) + "/", httponly=True, secure=secure)
+        return response
 
     async def _release_accounts(self) -> None:
         self._sessions = {name: session for name, session in self._sessions.items() if not session.expired}
@@ -220,7 +334,7 @@ class Console:
 
     def _render(self, request: Request, template: str, status: int = 200, /, **variables: Any) -> Response:
         html = self._templates[template].render(
-            base=_base(request), path=_path(request), write=self._write, **variables
+            base=_base(request), path=_path(request), write=self._write, namespace=self._namespace, **variables
         )
         return HTMLResponse(html.encode("utf-8", "backslashreplace"), status)
 
@@ -268,23 +382,15 @@ def _peer(request: Request) -> str:
 
 def _cookie_name(request: Request) -> str:
     """Browsers share cookies between ports, so consoles on one host need different names."""
-    port = request.headers["host"].rpartition(":")[2]
-    return f"coord-console-{port if port.isdigit() else 'default'}"
+    port = split_host(request.headers["host"])[1]
+    return f"coord-console-{port or 'default'}"
 
 
-def _redirect(request: Request, session: BrowserSession, target: str) -> Response:
-    """Redirect to a page and set the session cookie."""
-    response = RedirectResponse(f"{_base(request)}/{target}".removesuffix("?"), 303)
-    secure = request.scope["scheme"] == "https"
-    response.set_cookie(_cookie_name(request), session.id, path=_base(request) + "/", httponly=True, secure=secure)
-    return response
-
-
-async def _read_form(request: Request) -> dict[str, str]:
+async def _read_form(request: Request, limit: int) -> dict[str, str]:
     body = bytearray()
     async for chunk in request.stream():
         body += chunk
-        if len(body) > _MAX_BODY:
+        if len(body) > limit:
             return {}
     return decode_params(bytes(body))
 

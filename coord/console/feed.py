@@ -13,6 +13,7 @@ from coord import aio
 from coord.console.cache import PATIENCE
 from coord.console.lock_index import LockIndex
 from coord.console.masking import as_text, clip
+from coord.console.permissions import WriteAccess
 from coord.console.schemas import SCHEMAS, SchemaIndex
 from coord.errors import Compacted, CoordError, PermissionDenied
 from coord.types import Access, EventKind, WatchEvent
@@ -59,6 +60,7 @@ class Feed:
         revision: The latest revision that was seen.
         total: The number of events so far.
         ranges: The watched key ranges.
+        writable: The keys that the user may write.
         gap: The revision before which events were lost to compaction, or 0.
         error: The reason why the watch is not running.
     """
@@ -73,6 +75,7 @@ class Feed:
         self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
         self.departures: deque[Departure] = deque(maxlen=200)
         self.ranges: list[KeyRange] = [_EVERYTHING]
+        self.writable = WriteAccess()
         self.revision = self.total = self.gap = 0
         self.error: CoordError | None = None
 
@@ -137,21 +140,23 @@ class Feed:
                 raise PermissionDenied(f"the permissions of user {self._user!r} have changed")
 
     async def _readable(self) -> list[KeyRange]:
-        """Return the key ranges that the user's roles can read, relative to the namespace."""
+        """Return the key ranges that the user's roles can read, relative to the namespace, and update `writable`."""
         auth, namespace = self._client.auth, self._client.namespace
         if self._user is None or "root" in (roles := await auth.user_roles(self._user)):
+            self.writable = WriteAccess()
             return [_EVERYTHING]
+        permissions = [granted for role in roles for granted in await auth.permissions(role)]
+        self.writable = WriteAccess(namespace, tuple(permissions))
         ranges: set[KeyRange] = set()
-        for role in roles:
-            for granted in await auth.permissions(role):
-                start, end = granted.key, granted.range_end
-                if granted.access is Access.WRITE:
-                    continue
-                if start <= (namespace or b"\0") and (end == b"\0" or (namespace and end > namespace + b"\xff")):
-                    return [_EVERYTHING]
-                if start.startswith(namespace):
-                    inside = not end or end.startswith(namespace)
-                    ranges.add((start.removeprefix(namespace), end.removeprefix(namespace) if inside else b"\0"))
+        for granted in permissions:
+            start, end = granted.key, granted.range_end
+            if granted.access is Access.WRITE:
+                continue
+            if start <= (namespace or b"\0") and (end == b"\0" or (namespace and end > namespace + b"\xff")):
+                return [_EVERYTHING]
+            if start.startswith(namespace):
+                inside = not end or end.startswith(namespace)
+                ranges.add((start.removeprefix(namespace), end.removeprefix(namespace) if inside else b"\0"))
         if not ranges:
             raise PermissionDenied(f"user {self._user!r} has no read permission")
         return sorted(ranges)

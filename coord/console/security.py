@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import hmac
+import re
 import secrets
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
+from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers
 
 from coord.console.account import Account
+from coord.errors import UsageError
 
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]")
 IDLE_TIMEOUT: Final = 12 * 3600
+LOGIN_WINDOW: Final = 60
+
+_FAILURES_PER_USER: Final = 5
+_FAILURES_PER_PEER: Final = 30
+_PUBLIC_URL: Final = re.compile(
+    r"(https?)://([a-z0-9.-]+|\[[0-9a-f:]+\])(?::([0-9]{1,5}))?((?:/[\w.~-]+)*)/?", re.A | re.I
+)
 
 RESPONSE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -29,12 +39,19 @@ RESPONSE_HEADERS: Final = {
 
 @dataclass(slots=True)
 class BrowserSession:
-    """A browser that has presented the token. `account` is None until it has logged in, if that is required."""
+    """A browser that has presented the token. `account` is None until it has logged in, if that is required.
+
+    Attributes:
+        certificate: Whether it may act as the user of the client certificate. This ends with any login or logout.
+        target: The page to return to after a login.
+    """
 
     id: str = field(default_factory=lambda: secrets.token_urlsafe(32))
     csrf: str = field(default_factory=lambda: secrets.token_urlsafe(32))
     account: Account | None = None
     last_seen: float = field(default_factory=time.monotonic)
+    certificate: bool = False
+    target: str = ""
     show_values: bool = False
     revealed: frozenset[bytes] = frozenset()
 
@@ -44,14 +61,56 @@ class BrowserSession:
         return time.monotonic() - self.last_seen > IDLE_TIMEOUT
 
 
-def refusal(method: str, headers: Headers, allowed_hosts: Collection[str]) -> str | None:
-    """Return the reason to reject a request regardless of its session, or None."""
-    host = headers.get("host", "").lower()
-    name, _, port = host.rpartition(":")
-    if (name if port.isdigit() else host) not in allowed_hosts:
-        return "This host name is not allowed."  # DNS rebinding
-    if headers.get("origin", f"http://{host}").lower() not in (f"http://{host}", f"https://{host}"):
-        return "Cross-origin requests are not allowed."
+class LoginLimit:
+    """Limits the failed logins within `LOGIN_WINDOW` seconds, for each user name and for each peer address."""
+
+    def __init__(self) -> None:
+        self._failures: list[tuple[float, str, str]] = []
+
+    def admit(self, user: str, peer: str) -> bool:
+        """Return whether a login may be tried. It counts as failed until `forget`, so parallel attempts count too."""
+        now = time.monotonic()
+        recent = self._failures = [each for each in self._failures if now - each[0] < LOGIN_WINDOW]
+        of_user, of_peer = sum(name == user for _, name, _ in recent), sum(source == peer for *_, source in recent)
+        if of_user >= _FAILURES_PER_USER or of_peer >= _FAILURES_PER_PEER:
+            return False
+        recent.append((now, user, peer))
+        return True
+
+    def forget(self, user: str, peer: str) -> None:
+        """Discount the attempts of a user at one address."""
+        self._failures = [each for each in self._failures if each[1:] != (user, peer)]
+
+
+def normalize_url(url: str) -> str:
+    """Return a public URL as browsers write it, without a trailing slash.
+
+    Raises:
+        UsageError: If it is not an HTTP URL, or has credentials or a query.
+    """
+    if (match := _PUBLIC_URL.fullmatch(url)) is None:
+        raise UsageError("the public URL must look like https://ops.example.com:8443/coord")
+    scheme, host, port = match[1].lower(), match[2].lower(), match[3]
+    is_default = port in (None, "443" if scheme == "https" else "80")
+    return f"{scheme}://{host}{'' if is_default else f':{port}'}{match[4]}"
+
+
+def split_host(host: str) -> tuple[str, str]:
+    """Split a Host header into its name and its port, which may be empty."""
+    name, _, port = host.lower().rpartition(":")
+    return (name, port) if port.isascii() and port.isdigit() else (host.lower(), "")
+
+
+def refusal(method: str, headers: Headers, allowed_hosts: Collection[str], public_url: str | None) -> str | None:
+    """Return the reason to reject a request regardless of its session, or None. Forwarded headers are never used."""
+    host, public = headers.get("host", "").lower(), urlsplit(public_url or "")
+    advice = "set the URL that browsers use with `coord ui --public-url` or Console(public_url=...)."
+    name, _ = split_host(host)
+    if not name or name not in (*allowed_hosts, split_host(public.netloc)[0]):  # DNS rebinding
+        return f"This host name is not allowed. Let any proxy forward the Host header, and {advice}"
+    origins = [f"{public.scheme}://{public.netloc}"] if public_url else [f"http://{host}", f"https://{host}"]
+    if headers.get("origin", origins[0]).lower() not in origins:
+        return f"Cross-origin requests are not allowed. If the console is behind a proxy, {advice}"
     # Another port of the same host counts as "same-site". Following a link is harmless, since GET changes nothing.
     follows_link = method == "GET" and headers.get("sec-fetch-dest") == "document"
     if headers.get("sec-fetch-site", "none") not in ("same-origin", "none") and not follows_link:

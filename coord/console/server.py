@@ -1,4 +1,4 @@
-"""Serves a console on a loopback socket, for `coord ui`."""
+"""Serves a console on a socket, for `coord ui`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
 
 import uvicorn
 from starlette.applications import Starlette
@@ -16,27 +17,30 @@ from starlette.routing import Mount
 from coord.console.app import Console
 
 
-class LoopbackServer:
-    """Serves a console under a random path.
+class ConsoleServer:
+    """Serves a console below the path of its public URL, if it has one.
 
-    Browsers send a cookie to every port of its host, but only for URLs below its path. Keeping the path secret prevents
-    the web server of another local user from receiving the session cookie.
+    A `private` console is served under a random path. Browsers send a cookie to every port of its host, but only for
+    URLs below its path. Keeping the path secret prevents the web server of another local user from receiving it.
 
     Attributes:
-        url: The link that grants a browser access.
+        url: The link to the console. It contains the token only if the console is private.
     """
 
-    def __init__(self, console: Console, listener: socket.socket) -> None:
-        self._console, self._listener = console, listener
-        self._path = f"/{secrets.token_hex(16)}"
-        self.url = f"http://127.0.0.1:{listener.getsockname()[1]}{self._path}/?token={console.token}"
+    def __init__(self, console: Console, listener: socket.socket, *, private: bool) -> None:
+        self._console, self._listener, self._private = console, listener, private
+        host, port = listener.getsockname()[:2]
+        root = console.public_url or (f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}")
+        root += f"/{secrets.token_hex(16)}" * private
+        self._path = urlsplit(root).path
+        self.url = f"{root}/" + f"?token={console.token}" * private
 
     def run(self) -> None:
         """Serve until interrupted."""
-        hint = PlainTextResponse("Open the link that `coord ui` printed. It changes with every start.", 404)
+        text = "Open the link that `coord ui` printed." + " It changes with every start." * self._private
         app = Starlette(
             routes=[Mount(self._path, self._console)],
-            exception_handlers={404: lambda *_: hint},
+            exception_handlers={404: lambda *_: PlainTextResponse(text, 404)},
             lifespan=self._lifespan,
         )
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", proxy_headers=False, ws="none"))

@@ -136,6 +136,41 @@ def test_purge_keeps_jobs_in_progress(client: coord.Client) -> None:
         assert job.item == "next"
 
 
+def test_jobs_without_a_consumer_are_reported(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    mail, backlog = client.queue("mail"), {("backlog", "queue", "mail")}
+    monkeypatch.setattr("coord._client._blocking.operations.doctor.BACKLOG_SECONDS", 3600)
+    mail.put_many(["a", "b"])
+    assert problems(client) == set()
+    monkeypatch.setattr("coord._client._blocking.operations.doctor.BACKLOG_SECONDS", 0)
+    assert problems(client) == backlog
+    with mail.take():
+        assert problems(client) == set()
+    mail.pause()
+    assert problems(client) == {("paused", "queue", "mail")}
+    mail.purge()
+    mail.resume()
+    mail.put("later", delay="1h")
+    assert problems(client) == set()
+    mail.put("due", delay=0.001)
+    until(lambda: problems(client) == backlog, "the due job is reported")
+
+
+def test_doctor_names_the_namespaces_within_its_own(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def found() -> list[str]:
+        return [each.name for each in client.doctor(timeout=PATIENCE) if each.check == "namespace"]
+
+    own = client.namespace.decode()
+    for namespace in (own + "billing/", own + "shop-", own[:-1] + "~outside/"):
+        with coord.connect(client.endpoints, namespace=namespace) as other:
+            other.queue("mail").put_many(range(10))
+    client.put("etc/coord/app/level", "not a namespace")
+    monkeypatch.setattr("coord._client.operations.namespaces.PAGE", 1)
+    monkeypatch.setattr("coord._client._blocking.operations.doctor.MAX_SCANNED_KEYS", 5)
+    assert found() == [own + "billing/", own + "shop-"]
+    monkeypatch.setattr("coord._client._blocking.operations.doctor.MAX_SCANNED_KEYS", 1)
+    assert found() == [own + "billing/", ""], "the search is reported as incomplete"
+
+
 @pytest.mark.parametrize("large", [False, True])
 def test_inventory(client: coord.Client, large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord._client.operations.inventory.PAGE", 2)

@@ -18,12 +18,22 @@ from coord._client.operations.cluster_checks import (
     check_status,
 )
 from coord._client.operations.findings import Finding
-from coord._client.operations.inventory import async_read_inventory
-from coord._client.operations.recipe_checks import check_config, check_job, check_locks, check_queue, check_service
+from coord._client.operations.inventory import MAX_SCANNED_KEYS, async_read_inventory
+from coord._client.operations.namespaces import find_namespaces
+from coord._client.operations.recipe_checks import (
+    check_backlog,
+    check_config,
+    check_job,
+    check_locks,
+    check_namespaces,
+    check_queue,
+    check_service,
+)
 from coord._client.settings import Settings
 from coord._client.tls import Tls
 from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import async_in_thread
 from coord._wire import convert, methods
@@ -34,10 +44,13 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes.config.reports import read_all_reports
 from coord.recipes.jobs.control import AsyncPeriodicJob
 from coord.recipes.locks.graph import LockGraph
+from coord.recipes.queue.backlog import unattended_for
 from coord.recipes.queue.queue import AsyncQueue
+from coord.recipes.queue.storage import QueueKeys
 from coord.recipes.registry.discover import async_instances
 
 SLOW_READ_SECONDS: Final = 0.1
+BACKLOG_SECONDS: Final = 10.0
 SEVERITIES: Final = ("error", "warning", "info")
 
 
@@ -62,6 +75,7 @@ class AsyncDoctor:
                 if hashes:
                     await self._check_hashes()
                 await self._check_recipes(graph)
+                await self._check_namespaces()
         except (*TRANSIENT, RequestRefused) as error:
             advice = "Check the connection, and that the user may read all keys."
             self._findings.append(Finding("warning", "inventory", "cluster", "", f"checks skipped: {error}", advice))
@@ -144,14 +158,27 @@ class AsyncDoctor:
                 self._findings.append(Finding("info", "hash", "endpoint", status.endpoint, f"skipped: {error}", advice))
         self._findings += check_hashes(hashes, revision)
 
+    async def _check_namespaces(self) -> None:
+        search = find_namespaces(self._client._backend, MAX_SCANNED_KEYS, client_deadline(self._client, DEFAULT))
+        found, complete = await run_async(search)
+        self._findings += check_namespaces(as_text(self._caller.namespace), found, complete)
+
+    async def _check_queue(self, name: str) -> None:
+        queue = AsyncQueue(self._client, name)
+        depth, paused = await queue.depth(), await queue.is_paused()
+        self._findings += check_queue(name, depth, paused)
+        if depth.queued and not paused:
+            retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
+            waited = await run_async(unattended_for(QueueKeys(name), BACKLOG_SECONDS, retrier))
+            self._findings += check_backlog(name, waited)
+
     async def _check_recipes(self, graph: LockGraph | None) -> None:
         client = self._client
         inventory = await async_read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
         self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
         for name in inventory.queues:
             with suppress(UsageError):  # another program wrote a key with an invalid queue name
-                queue = AsyncQueue(client, name)
-                self._findings += check_queue(name, await queue.depth(), await queue.is_paused())
+                await self._check_queue(name)
         for name in inventory.jobs:
             with suppress(UsageError):
                 self._findings += check_job(await AsyncPeriodicJob(client, name).status(2))

@@ -38,6 +38,25 @@ def check_queue(name: str, depth: QueueDepth, paused: bool) -> Iterator[Finding]
         yield Finding("info", "paused", "queue", name, message, f"Resume it with {_command('queue resume', name)}.")
 
 
+def check_backlog(name: str, waited: float | None) -> Iterator[Finding]:
+    """Report a queue whose oldest job has waited for this many seconds without a consumer."""
+    if waited is not None:
+        age = f"{waited:.0f} s" if waited < 120 else f"{waited / 60:,.0f} min"
+        message = f"no consumer is waiting or working, and the oldest ready job has waited for {age}"
+        advice = f"Start a consumer. If this is intended, run {_command('queue pause', name)}."
+        yield Finding("warning", "backlog", "queue", name, message, advice)
+
+
+def check_namespaces(own: str, found: Sequence[str], complete: bool) -> Iterator[Finding]:
+    """Name the namespaces within the client's own, because their objects have not been checked."""
+    for name in (own + each for each in found):
+        advice = f"Run `coord --namespace={shlex.quote(name)} doctor`, or `ui` with the same option."
+        yield Finding("info", "namespace", "namespace", name, "its objects were not checked", advice)
+    if not complete:
+        message = "the search for namespaces is incomplete, because there are too many keys or some may not be read"
+        yield Finding("info", "namespace", "cluster", "", message, "Check each of your namespaces with `--namespace`.")
+
+
 def check_job(status: PeriodicJobStatus) -> Iterator[Finding]:
     """Report a periodic job that is stuck or paused, has no process, or failed in its last finished run."""
     name = status.name

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
@@ -12,7 +13,7 @@ from coord.console.feed import SERVICES
 from coord.console.formatting import who
 from coord.console.masking import clip
 from coord.console.page import PageRequest
-from coord.errors import CoordError, PermissionDenied
+from coord.errors import AuthenticationFailed, CoordError, PermissionDenied
 from coord.types import ClusterMember, LeaseInfo, ServerStatus
 
 _LEASES_PER_PAGE: Final = 20
@@ -41,19 +42,40 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
     }
 
 
-async def _members(client: aio.Client) -> list[tuple[ClusterMember, ServerStatus | None]]:
-    async def status(member: ClusterMember) -> ServerStatus | None:
-        # The client's own endpoints come last: the advertised URLs may not be reachable from here.
-        for endpoint in (*member.client_urls, *client.endpoints):
-            try:
-                if (found := await client.status(endpoint, timeout=1)).header.member_id == member.id:
-                    return found
-            except CoordError:
-                continue
-        return None
+async def outage(client: aio.Client) -> dict[str, Any]:
+    """Show which servers respond, using only requests that need no quorum."""
+    try:
+        members = await _members(client)
+    except CoordError:  # no server responds, or the list needs a login
+        results = await _statuses(client, client.endpoints)
+        responds = [isinstance(each, ServerStatus | PermissionDenied | AuthenticationFailed) for each in results]
+        servers = [(endpoint, (), each) for endpoint, each in zip(client.endpoints, responds, strict=True)]
+        return {"servers": servers, "responding": sum(responds), "quorum": 0}
+    voters = [status for member, status in members if not member.learner]
+    return {
+        "servers": [(each.name or f"{each.id:x}", each.client_urls, status is not None) for each, status in members],
+        "responding": sum(status is not None for status in voters),
+        "voters": len(voters),
+        "quorum": len(voters) // 2 + 1,
+    }
 
-    members = sorted(await client.members(linearizable=False), key=lambda member: member.name)
-    return list(zip(members, await asyncio.gather(*map(status, members)), strict=True))
+
+async def _members(client: aio.Client) -> list[tuple[ClusterMember, ServerStatus | None]]:
+    members = sorted(await client.members(linearizable=False, timeout=2), key=lambda member: member.name)
+    # The advertised URLs may not be reachable from here, so the client's own endpoints are asked too.
+    results = await _statuses(client, [*client.endpoints, *(url for each in members for url in each.client_urls)])
+    statuses = {each.header.member_id: each for each in results if isinstance(each, ServerStatus)}
+    return [(member, statuses.get(member.id)) for member in members]
+
+
+async def _statuses(client: aio.Client, endpoints: Sequence[str]) -> list[ServerStatus | CoordError]:
+    async def status(endpoint: str) -> ServerStatus | CoordError:
+        try:
+            return await client.status(endpoint, timeout=1)
+        except CoordError as error:
+            return error
+
+    return await asyncio.gather(*map(status, endpoints))
 
 
 async def _alarms(client: aio.Client) -> tuple[object, ...]:

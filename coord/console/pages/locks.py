@@ -9,7 +9,7 @@ from coord.console.commands import Command
 from coord.console.formatting import duration, plural, who
 from coord.console.masking import clip
 from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt
-from coord.errors import LeaseNotFound
+from coord.errors import LeaseNotFound, PermissionDenied
 
 
 async def locks(page: PageRequest) -> dict[str, Any]:
@@ -53,6 +53,8 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
     lease = await page.client.lease.time_to_live(page.number("lease", 16), keys=True)
     if not lease.exists:
         raise LeaseNotFound("the lease has already ended")
+    if not page.account.feed.writable.to_keys(lease.keys):
+        raise PermissionDenied("revoking a lease needs write permission on all of its keys")
     roles = {
         each.key: f"{'' if each.holds else 'its place in the queue of '}{state.kind} {clip(state.name)}"
         for state in page.account.feed.locks.graph.locks

@@ -4,6 +4,7 @@
 const $ = (selector) => document.querySelector(selector);
 const parse = (html) => new DOMParser().parseFromString(html, "text/html");
 const isPlainText = (response) => response.headers.get("Content-Type").startsWith("text/plain");
+const dataTime = (page) => new Date(page.getElementById("stale").dataset.time * 1000 || Date.now());
 const INTERVAL_MS = 1000;
 const TIMEOUT_MS = 8000;
 
@@ -11,7 +12,7 @@ let paused = false;
 let refreshing = false;
 let pending = false;
 let timer = 0;
-let lastFresh = new Date();
+let lastFresh = dataTime(document);
 let problem = $("#stale").textContent;
 
 // Updates `node` in place, so that focus, selection and open <details> survive.
@@ -62,8 +63,8 @@ async function update() {
   else if (url === location.href) {
     const page = parse(text);
     for (const id of ["nav", "main"]) morph(document.getElementById(id), page.getElementById(id));
-    lastFresh = new Date();
-    problem = "";
+    lastFresh = dataTime(page);
+    problem = page.getElementById("stale").textContent;
   }
 }
 

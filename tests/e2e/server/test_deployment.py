@@ -206,11 +206,11 @@ def test_a_unit_tells_systemd_that_it_is_ready(host: Host, unit: str, instance: 
         assert systemd.recv(100) == b"STOPPING=1"
 
 
-UNITS = "systemd/coord.service systemd/coord-proxy@.service"
+UNITS = "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service"
 LINTERS = {
     "dockerfile": "hadolint Dockerfile",
     "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml",
-    "kubernetes": "kubernetes-validate --strict kubernetes.yaml",
+    "kubernetes": "kubernetes-validate --strict kubernetes.yaml kubernetes-console.yaml",
     "units": f"systemd-analyze verify --recursive-errors=no {UNITS}",
     "hardening": f"systemd-analyze security --offline=yes --threshold=15 {UNITS}",
 }

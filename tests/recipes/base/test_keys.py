@@ -11,6 +11,7 @@ from typing import Literal
 import pytest
 
 import coord
+from coord._client.operations.namespaces import RECIPE_KEY
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.keys import is_contender
@@ -275,6 +276,11 @@ def test_every_stored_key_is_in_the_table() -> None:
                 assert known.fullmatch(key) or event.item.mod_revision == last, key
                 if event.item.mod_revision == last:
                     break
+
+
+def test_the_keys_of_every_recipe_reveal_a_namespace() -> None:
+    keys = re.findall(r"\| `(coord/[^`]+)` \|", DOCUMENT.read_text())
+    assert [key for key in keys if not RECIPE_KEY.match(key.encode())] == []
 
 
 def test_names_among_the_keys_of_other_recipes_are_refused() -> None:

@@ -18,13 +18,24 @@ from coord._client.operations.cluster_checks import (
     check_members,
     check_status,
 )
-from coord._client.operations.doctor import SEVERITIES, SLOW_READ_SECONDS
+from coord._client.operations.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS
 from coord._client.operations.findings import Finding
-from coord._client.operations.recipe_checks import check_config, check_job, check_locks, check_queue, check_service
+from coord._client.operations.inventory import MAX_SCANNED_KEYS
+from coord._client.operations.namespaces import find_namespaces
+from coord._client.operations.recipe_checks import (
+    check_backlog,
+    check_config,
+    check_job,
+    check_locks,
+    check_namespaces,
+    check_queue,
+    check_service,
+)
 from coord._client.settings import Settings
 from coord._client.tls import Tls
 from coord._core.coroutines import run_blocking
 from coord._core.error_groups import TRANSIENT
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
@@ -37,6 +48,8 @@ from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.registry.discover import instances
 from coord.recipes.config.reports import read_all_reports
 from coord.recipes.locks.graph import LockGraph
+from coord.recipes.queue.backlog import unattended_for
+from coord.recipes.queue.storage import QueueKeys
 
 
 class Doctor:
@@ -60,6 +73,7 @@ class Doctor:
                 if hashes:
                     self._check_hashes()
                 self._check_recipes(graph)
+                self._check_namespaces()
         except (*TRANSIENT, RequestRefused) as error:
             advice = "Check the connection, and that the user may read all keys."
             self._findings.append(Finding("warning", "inventory", "cluster", "", f"checks skipped: {error}", advice))
@@ -142,14 +156,27 @@ class Doctor:
                 self._findings.append(Finding("info", "hash", "endpoint", status.endpoint, f"skipped: {error}", advice))
         self._findings += check_hashes(hashes, revision)
 
+    def _check_namespaces(self) -> None:
+        search = find_namespaces(self._client._backend, MAX_SCANNED_KEYS, client_deadline(self._client, DEFAULT))
+        found, complete = run_blocking(search)
+        self._findings += check_namespaces(as_text(self._caller.namespace), found, complete)
+
+    def _check_queue(self, name: str) -> None:
+        queue = Queue(self._client, name)
+        depth, paused = queue.depth(), queue.is_paused()
+        self._findings += check_queue(name, depth, paused)
+        if depth.queued and not paused:
+            retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
+            waited = run_blocking(unattended_for(QueueKeys(name), BACKLOG_SECONDS, retrier))
+            self._findings += check_backlog(name, waited)
+
     def _check_recipes(self, graph: LockGraph | None) -> None:
         client = self._client
         inventory = read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
         self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
         for name in inventory.queues:
             with suppress(UsageError):  # another program wrote a key with an invalid queue name
-                queue = Queue(client, name)
-                self._findings += check_queue(name, queue.depth(), queue.is_paused())
+                self._check_queue(name)
         for name in inventory.jobs:
             with suppress(UsageError):
                 self._findings += check_job(PeriodicJob(client, name).status(2))

@@ -1,0 +1,44 @@
+"""Finds the namespaces in which other clients use recipes."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from coord._core.backend import Backend
+from coord._core.keys import EVERYTHING, as_text, prefix_end
+from coord.errors import PermissionDenied
+from coord.ops import Get
+from coord.recipes._base.keys import ROOT
+
+PAGE: Final = 1000
+
+RECIPE_KEY: Final = re.compile(
+    rb"coord/(?:actions|config|config-schemas|config-status|counters|cyclic-barriers|double-barriers|events|every"
+    rb"|latches|migrations|once|parties|partitions|processes|progress|progressed|queues|rate-limits|rwlocks"
+    rb"|semaphores|sequences|services|topics|unique)/"
+)
+"""What follows the namespace in the key of a recipe."""
+
+
+async def find_namespaces(backend: Backend, limit: int, deadline: float | None) -> tuple[list[str], bool]:
+    """Return the namespaces among up to `limit` keys, relative to the client's own, and whether that was all keys."""
+    found: set[bytes] = set()
+    complete = True
+    for start, end in ((EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)):
+        position, more = start, True
+        while more and limit > 0:
+            try:
+                page = await backend.range(
+                    Get(position, end, limit=min(PAGE, limit), keys_only=True), deadline=deadline
+                )
+            except PermissionDenied:
+                break
+            for item in page.items:
+                position = item.key + b"\0"
+                if match := RECIPE_KEY.search(item.key):
+                    found.add(namespace := item.key[: match.start()])
+                    position = prefix_end(namespace + ROOT)  # a long queue must not use up the limit
+            more, limit = page.more, limit - len(page.items)
+        complete = complete and not more
+    return sorted(map(as_text, found)), complete

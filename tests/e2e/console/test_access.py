@@ -1,0 +1,144 @@
+"""Logins, certificates, proxies, and a console that other hosts can reach."""
+
+import logging
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+
+import httpx2
+import pytest
+import yaml
+from starlette.testclient import TestClient
+
+import coord
+from coord.console import Console
+from coord.types import Access
+from tests.cli.test_main import run
+from tests.e2e.console.support import add_dead_job, contend
+from tests.e2e.console.test_http import hidden_fields, loaded, mounted
+from tests.support.authority import Authority
+from tests.support.servers import ROOT, Port
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.process
+
+TOKEN = "a-token-for-the-whole-team"
+
+
+@pytest.fixture
+def store(fresh_server) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server("--bcrypt-cost=4").endpoint) as client:
+        yield client
+
+
+def enable_users(client: coord.Client) -> None:
+    """Add root, and ana, who may read everything and control the queue "mail"."""
+    for user in ("root", "ana"):
+        client.auth.add_user(user, "secret")
+        client.auth.add_role(user)
+        client.auth.grant_role(user, user)
+    client.auth.grant("ana", "", prefix=True, access=Access.READ)
+    client.auth.grant("ana", "coord/queues/mail/", prefix=True, access=Access.READWRITE)
+    client.auth.enable()
+
+
+def log_in(browser, user: str, password: str = "secret", **fields: str):
+    form = hidden_fields(browser.get("").text)
+    return browser.post("login", data=form | {"user": user, "password": password} | fields)
+
+
+def test_logins_are_logged_and_limited_and_lead_only_to_own_pages(store, caplog):
+    caplog.set_level(logging.INFO, "coord.console.audit")
+    enable_users(store)
+    with mounted(store) as browser:
+        assert [log_in(browser, "root", "wrong").status_code for _ in range(6)] == [401] * 5 + [429]
+        assert log_in(browser, "root").status_code == 429
+        for target in ("//evil.example", "https://evil.example/", "/\\evil.example", "../x", "actions/purge?name=a"):
+            assert str(log_in(browser, "ana", next=target).url) == "http://localhost/ops/"
+    assert re.search(
+        "'root' from testclient: login failed.*refused.*'ana' from testclient: logged in", caplog.text, re.S
+    )
+
+
+def test_users_see_only_the_buttons_that_they_may_use(store):
+    for name in ("mail", "orders"):
+        add_dead_job(store, name, "item", "reason")
+    store.config("/app/").update_stored({"level": "1"})
+    store.periodic_job("backup").pause()
+    contend(store, lease := store.lease.grant(600).id, "ledger", "host", 1)
+    enable_users(store)
+    paths = ["queue?name=orders", "job?name=backup", "config?name=/app/", "service?name=web", "locks"]
+    paths.append(f"cluster?q={lease:x}")
+    with mounted(store) as browser:
+        for user in ("root", "ana"):
+            log_in(browser, user)
+            assert "actions/retry" in loaded(browser, "queue?name=mail")
+            for path in paths:
+                assert ("data-action" in loaded(browser, path)) == (user == "root"), path
+
+
+def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
+    headers = {"Host": "ops.example", "Origin": "https://ops.example:8443", "X-Forwarded-Host": "ops.example:8443"}
+    with mounted(store, allowed_hosts=["localhost", "ops.example"]) as browser:
+        assert "--public-url" in browser.get("", headers=headers).text
+        assert browser.get("", headers={b"Host": b"localhost:\xb2"}).status_code == 403
+    console = Console(store.endpoints, token=TOKEN, public_url="https://Ops.example:8443/")
+    with TestClient(console, "https://ops.example", headers=headers) as proxied:
+        assert proxied.post("login", data={"token": TOKEN}).is_success
+        for origin in ("https://ops.example", "https://ops.example:9443", "http://ops.example:8443"):
+            assert proxied.get("", headers={"Origin": origin}).status_code == 403
+
+
+def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(fresh_server, tmp_path):
+    authority = Authority(tmp_path / "ca")
+    (cert, key), tls = authority.issue("server"), authority.tls("root")
+    flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
+    with closing(Port()) as port:
+        url = f"https://127.0.0.1:{port.number}"
+        fresh_server(*flags, "--bcrypt-cost=4", client_url=url, probe=False)
+        with coord.connect(url, tls=tls, timeout=PATIENCE) as client:
+            client.put("ready", "")
+            with TestClient(Console(url, tls=tls, token=TOKEN), "http://localhost") as browser:
+                assert browser.get("keys", params={"token": TOKEN}).is_success
+                enable_users(client)
+                until(lambda: browser.get("keys").status_code == 401, "the session needs a login")
+            assert client.drains("web").add(reason="update").by.startswith("root (")
+        with TestClient(Console(url, tls=tls, token=TOKEN, certificate_user=True), "http://localhost") as browser:
+            assert browser.get("keys").status_code == 401
+            for password in ("wrong", ""):
+                assert "Log out root" in browser.get("keys", params={"token": TOKEN}).text
+                assert log_in(browser, "root", password).status_code == browser.get("keys").status_code == 401
+
+
+def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, capsys):
+    service = yaml.safe_load((ROOT / "deploy/compose.yaml").read_text())["services"]["console"]
+    *_, deployment = yaml.safe_load_all((ROOT / "deploy/kubernetes-console.yaml").read_text())
+    *command, _ = service["command"]
+    assert deployment["spec"]["template"]["spec"]["containers"][0]["args"][:-1] == command
+    assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+    (tmp_path / "token").write_text(TOKEN + "\n")
+    words = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
+    assert "requires --token-file" in run(capsys, *words[:-1])[2]
+    assert "needs a cluster with users" in run(capsys, *words)[2]
+    enable_users(store)
+    with subprocess.Popen(
+        [sys.executable, "-m", "coord", *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        try:
+            assert process.stdout is not None
+            printed = process.stdout.readline()
+            url = printed.split()[-1].replace("0.0.0.0", "127.0.0.1")
+            with httpx2.Client(base_url=url, follow_redirects=True, timeout=PATIENCE) as browser:
+                form = hidden_fields(browser.get("queue?name=mail").text)
+                assert browser.post("login", data=form | {"token": "wrong"}).status_code == 401
+                form = hidden_fields(browser.post("login", data=form | {"token": TOKEN}).text)
+                page = browser.post("login", data=form | {"user": "root", "password": "secret"})
+                assert (str(page.url), "Read-only" in page.text) == (url + "queue?name=mail", True)
+                with coord.connect(store.endpoints, user="root", password="secret") as root:
+                    root.auth.disable()
+                until(lambda: "needs a cluster with users" in browser.get("keys").text, "the console refuses")
+        finally:
+            process.terminate()
+        assert TOKEN not in printed + process.stdout.read()
