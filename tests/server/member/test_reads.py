@@ -55,6 +55,17 @@ def test_reads_that_arrive_after_a_request_share_the_next_one() -> None:
     assert queue.pop_ready(8) == [2, 3]
 
 
+def test_a_renewal_is_not_confirmed_by_a_request_from_before_its_arrival() -> None:
+    """The leader may have been deposed in between, and would renew a lease that its successor lets expire."""
+    queue, consensus = make()
+    queue.add(1, 0.0, applied=False)
+    queue.add(2, 0.0, applied=False)
+    queue.receive([ReadState(consensus.tokens[0], 7)], 0.0)
+    assert queue.pop_ready(7) == [1]
+    queue.receive([ReadState(consensus.tokens[1], 8)], 0.0)
+    assert queue.pop_ready(0) == [2], "a renewal does not wait for entries to be applied"
+
+
 def test_a_lost_request_is_repeated_with_a_new_token() -> None:
     queue, consensus = make()
     queue.add(1, 0.0)
