@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from datetime import date, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, IntFlag
 from functools import cache
 from typing import Annotated, Any, Literal
 
@@ -13,6 +13,7 @@ import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings
 
 from coord.errors import ConfigInvalid
@@ -30,6 +31,11 @@ class Lenient(Enum):
     @classmethod
     def _missing_(cls, value: object) -> Lenient:
         return cls.ON
+
+
+class Rights(IntFlag):
+    READ = 1
+    WRITE = 4
 
 
 class Reshaped(pydantic.BaseModel):
@@ -53,6 +59,7 @@ class Converting(pydantic.BaseModel, extra="forbid", str_strip_whitespace=True):
     size: Annotated[int, pydantic.AfterValidator(abs), pydantic.Field(ge=0)] = 0
     short: str = pydantic.Field("", max_length=1)
     lenient: Lenient = Lenient.ON
+    rights: Rights = Rights.READ
     some: list[pydantic.OnErrorOmit[int]] = []
     reshaped: Reshaped = Reshaped()
     rebuilt: Rebuilt = Rebuilt()
@@ -183,3 +190,15 @@ def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) 
     assert text.startswith(next(iter(texts)).replace("__", "/"))
     assert "hunter2" not in text
     assert "`h`" not in text
+
+
+def test_a_rejection_omits_the_message_of_a_custom_error() -> None:
+    def refuse(text: Any) -> str:
+        raise PydanticCustomError("weak", text)
+
+    class Login(pydantic.BaseModel):
+        password: Annotated[str, pydantic.AfterValidator(refuse)] = ""
+
+    with pytest.raises(ConfigInvalid) as rejection:
+        built(Login, password="hunter2")
+    assert describe_rejection(rejection.value, schema_of(Login)) == "password: invalid value (weak)"

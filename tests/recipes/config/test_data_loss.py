@@ -64,6 +64,22 @@ def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(c
         assert (opened.current["limits"], opened.kept) == ({"ann": 3, "bob": 2, "eve": 4}, {})
 
 
+def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None:
+    with config(client, dict) as opened:
+        opened.update({"keys/revoked": 1})
+        lose_data(client)
+        catch_up(opened)
+        assert opened.update(keys={"new": 2}).new["keys"] == opened.current["keys"] == {"new": 2}
+
+
+def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
+    with config(client) as opened:
+        client.place.server.put(b"/app/level", b"eight")
+        assert catch_up(opened)[0].error is not None
+        lose_data(client)
+        assert (catch_up(opened), opened.current) == ([], Settings(5, "production"))
+
+
 def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
