@@ -43,7 +43,7 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     code, text, _ = run("history", "/app/")
     rows = [line.split() for line in text.splitlines()]
     assert [row[0] for row in rows[1:]] == [str(first), str(first + 1), str(first + 2)]
-    assert [row[3] for row in rows[1:3]] == ["me", "(others)"]
+    assert (rows[1][3], rows[2][1:3]) == ("me", ["unknown", "(others)"])
     code, text, _ = run("history", "/app/", "-w", "json")
     assert [each["fields"].get("level") for each in json.loads(text)["history"]] == ["debug", "5", "6"]
     assert run("diff", "/app/", str(first), str(first + 1)) == (0, "-level=debug\n+level=5\n", "")
