@@ -20,8 +20,8 @@ LEAVE, JOIN, UPDATE = 250, 250, 500
 AT_ONCE = 100  # puts per transaction
 
 
-def made(number: int, address: str = "first") -> Instance:
-    return new_instance("orders", address, metadata={"number": str(number)}, id=f"i{number:05}")
+def made(number: int, host: str = "first") -> Instance:
+    return new_instance("orders", f"{host}:{number + 1}", metadata={"number": str(number)}, id=f"i{number:05}")
 
 
 async def put(client: Any, instances: list[Instance], lease: int) -> None:
@@ -86,7 +86,7 @@ async def churn(endpoint: str) -> None:
 
         present = await looks.instances("orders")
         assert len(present) == INSTANCES - LEAVE + JOIN
-        assert sum(each.address == "second" for each in present) == UPDATE
+        assert sum(each.address.startswith("second") for each in present) == UPDATE
         for view in opened:
             assert view.instances == present
             assert not view.in_panic_mode
