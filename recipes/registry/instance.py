@@ -10,6 +10,7 @@ import json
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache
 from typing import Any, Final, get_args
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
@@ -131,6 +132,7 @@ def check_instance(instance: Instance) -> Instance:
     return instance
 
 
+@lru_cache(maxsize=1024)  # views sort their instances by key
 def service_prefix(service: str, layout: Layout = "coord") -> bytes:
     """Return the key prefix of a service, or of all services if the name is empty.
 

@@ -8,7 +8,7 @@ from coord.server.member.replica import Replica
 from coord.server.mvcc.index import _ENTRY, HISTORY_ITEM_LEN, KeyIndex
 from coord.server.mvcc.records import REVISION_KEY_LEN, is_tombstone
 from coord.server.runtime.invariant import invariant
-from coord.server.state.lessor import _MIN_TTL, Lessor
+from coord.server.state.lessor import Lessor
 from coord.server.watch.hub import WatchHub
 from coord.server.watch.index import WatcherIndex, _Node
 
@@ -54,7 +54,6 @@ def check_lessor(lessor: Lessor) -> None:
         set(lessor._queue) == queued and len(lessor._queue) == len(queued), "the expiry queue does not match the leases"
     )
     for lease in lessor._leases.values():
-        invariant(lease.ttl >= _MIN_TTL or not lease.ttl, "a lease has a TTL below the minimum", lease=lease.id)
         if math.isfinite(lease.expiry):
             invariant(math.isfinite(lease.queued), "a lease that expires is not in the queue", lease=lease.id)
 

@@ -23,7 +23,7 @@ from coord.server.runtime.pending import Pending, after, pending_for
 from coord.server.state.auth import ROOT
 from coord.server.state.entry_pb2 import Login
 from coord.server.state.ranges import OPEN_END
-from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Row, Rule
+from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Reply, Row, Rule
 
 _log = logger(__name__)
 
@@ -109,7 +109,7 @@ class Authenticator:
         return self.identify(ctx)
 
 
-def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[[], Any]) -> Any:
+def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[[], Reply]) -> Reply:
     """Call `start` unless authentication is enabled and `check` rejects the caller.
 
     This keeps forbidden writes out of the log. The state machine checks again, because permissions may be revoked in
@@ -120,7 +120,7 @@ def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[
     """
     auth = replica.state.auth
 
-    def check_and_start() -> Any:
+    def check_and_start() -> Reply:
         if auth.enabled:
             check()
         return start()
@@ -177,7 +177,7 @@ class AuthApi:
     def _command(self, method: Method, field: str) -> Row:
         return Row(method, lambda ctx, request: self._replica.propose_for(ctx.identity, **{field: request}), Rule.ADMIN)
 
-    def user_add(self, ctx: Context, request: rpc_pb2.AuthUserAddRequest) -> Any:
+    def user_add(self, ctx: Context, request: rpc_pb2.AuthUserAddRequest) -> Reply:
         """Add a user.
 
         Raises:
@@ -188,7 +188,7 @@ class AuthApi:
             return self._replica.propose_for(ctx.identity, user_add=request)
         return pending_for(self._with_hash(ctx, request, "user_add"))
 
-    def change_password(self, ctx: Context, request: rpc_pb2.AuthUserChangePasswordRequest) -> Any:
+    def change_password(self, ctx: Context, request: rpc_pb2.AuthUserChangePasswordRequest) -> Reply:
         """Change a user's password, which invalidates their simple tokens.
 
         Raises:
@@ -212,7 +212,7 @@ class AuthApi:
 
     # --- logging in
 
-    def authenticate(self, ctx: Context, request: rpc_pb2.AuthenticateRequest) -> Any:
+    def authenticate(self, ctx: Context, request: rpc_pb2.AuthenticateRequest) -> Reply:
         """Verify the user name and password, and return a token.
 
         Raises:
@@ -248,7 +248,7 @@ class AuthApi:
     # --- queries
 
     def _query(self, method: Method, answer: Callable[[Context, Any], Any], rule: Rule) -> Row:
-        def handler(ctx: Context, request: Any) -> Any:
+        def handler(ctx: Context, request: Any) -> Reply:
             return after(self._replica.read_barrier(), lambda: answer(ctx, request))
 
         return Row(method, handler, rule)

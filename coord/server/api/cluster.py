@@ -19,7 +19,7 @@ from coord.server.peers.identity import new_member_id
 from coord.server.peers.peer_pb2 import HashRequest
 from coord.server.peers.protocol import HASH, PROMOTE
 from coord.server.runtime.pending import Pending, after, pending_for
-from coord.server.transport.handler_table import Context, Row, Rule
+from coord.server.transport.handler_table import Context, Reply, Row, Rule
 
 _FUTURE: Final = 2**63 - 1
 _CATCH_UP_SECONDS: Final = 2.0
@@ -47,7 +47,7 @@ class ClusterApi:
             Row(methods.MEMBER_PROMOTE, self.member_promote, Rule.ADMIN),
         ]
 
-    def member_list(self, ctx: Context, request: rpc_pb2.MemberListRequest) -> Any:
+    def member_list(self, ctx: Context, request: rpc_pb2.MemberListRequest) -> Reply:
         """List all members, sorted by ID.
 
         Raises:
@@ -55,7 +55,7 @@ class ClusterApi:
         """
         return after(self._replica.read_barrier() if request.linearizable else None, self._list)
 
-    def member_add(self, ctx: Context, request: rpc_pb2.MemberAddRequest) -> Any:
+    def member_add(self, ctx: Context, request: rpc_pb2.MemberAddRequest) -> Pending[Any]:
         """Add a voter or a learner. The first empty server at its peer URL takes its ID.
 
         Raises:
@@ -67,7 +67,7 @@ class ClusterApi:
 
         return self._change(rpc_pb2.MemberAddResponse, lambda changes: changes.add(added), member=added)
 
-    def member_remove(self, ctx: Context, request: rpc_pb2.MemberRemoveRequest) -> Any:
+    def member_remove(self, ctx: Context, request: rpc_pb2.MemberRemoveRequest) -> Pending[Any]:
         """Remove a member permanently.
 
         Raises:
@@ -88,7 +88,7 @@ class ClusterApi:
         left = [member for member in self._state.members.list() if own_id != member.ID]
         return rpc_pb2.MemberRemoveResponse(header=self._state.header(revision=0), members=left)
 
-    def member_update(self, ctx: Context, request: rpc_pb2.MemberUpdateRequest) -> Any:
+    def member_update(self, ctx: Context, request: rpc_pb2.MemberUpdateRequest) -> Pending[Any]:
         """Change the peer URLs of a member.
 
         Raises:
@@ -98,7 +98,7 @@ class ClusterApi:
         urls = request.peerURLs
         return self._change(rpc_pb2.MemberUpdateResponse, lambda changes: changes.update(request.ID, urls))
 
-    def member_promote(self, ctx: Context, request: rpc_pb2.MemberPromoteRequest) -> Any:
+    def member_promote(self, ctx: Context, request: rpc_pb2.MemberPromoteRequest) -> Pending[Any]:
         """Promote a learner to a voter, and wait briefly until it serves clients.
 
         Raises:
@@ -128,7 +128,7 @@ class ClusterApi:
                     return
             await asyncio.sleep(_RETRY_SECONDS)  # a member that has just started may not be connected yet
 
-    def _change(self, response: Any, change: Callable[[Reconfiguration], Pending[Any]], **more: Any) -> Any:
+    def _change(self, response: Any, change: Callable[[Reconfiguration], Pending[Any]], **more: Any) -> Pending[Any]:
         """Propose a change immediately, or as soon as there is a leader, since elections are short."""
         changes = self._changes
 

@@ -19,7 +19,7 @@ from coord._wire.statuses import COMPACTED, UNKNOWN, Refused, Status
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.runtime.pending import Pending
-from coord.server.transport.handler_table import CallStream, Context, Identity, Row
+from coord.server.transport.handler_table import CallStream, Context, Identity, Reply, Row
 from coord.server.watch.hub import WatchHub
 
 _LEASE_SECONDS: Final = 60  # for callers without a lease
@@ -80,7 +80,7 @@ class ConcurrencyApi:
         Raises:
             Refused: If the request has no key.
         """
-        deleted = await self._kv.delete_range(ctx, rpc_pb2.DeleteRangeRequest(key=request.key))
+        deleted = await _response(self._kv.delete_range(ctx, rpc_pb2.DeleteRangeRequest(key=request.key)))
         return lock_pb2.UnlockResponse(header=deleted.header)
 
     # --- Election
@@ -108,7 +108,7 @@ class ConcurrencyApi:
         leader = _leader_of(request)
         lease = await self._lease(ctx, leader.lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=leader.key, value=request.value, lease=lease))
-        changed = await self._kv.txn(ctx, _if_created(leader.key, leader.rev, [put]))
+        changed = await _response(self._kv.txn(ctx, _if_created(leader.key, leader.rev, [put])))
         if not changed.succeeded:
             raise Refused(_NOT_LEADER)
         return election_pb2.ProclaimResponse(header=changed.header)
@@ -120,7 +120,7 @@ class ConcurrencyApi:
             Refused: If the request has no leader key.
         """
         leader = _leader_of(request)
-        resigned = await self._kv.txn(ctx, _if_created(leader.key, leader.rev, [_delete(leader.key)]))
+        resigned = await _response(self._kv.txn(ctx, _if_created(leader.key, leader.rev, [_delete(leader.key)])))
         return election_pb2.ResignResponse(header=resigned.header)
 
     async def leader(self, ctx: Context, request: election_pb2.LeaderRequest) -> election_pb2.LeaderResponse:
@@ -194,7 +194,7 @@ class ConcurrencyApi:
         key = b"%b/%x" % (name, lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, lease=lease))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
-        entered = await self._kv.txn(ctx, _if_created(key, 0, [put], [get]))
+        entered = await _response(self._kv.txn(ctx, _if_created(key, 0, [put], [get])))
         if entered.succeeded:
             return entered, mvcc_pb2.KeyValue(key=key, value=value, create_revision=entered.header.revision)
         return entered, entered.responses[0].response_range.kvs[0]
@@ -235,8 +235,7 @@ class ConcurrencyApi:
         return await self._range(ctx, key=key, range_end=range_end, sort_target=_Order.CREATE, limit=1)
 
     async def _range(self, ctx: Context, **request: Any) -> rpc_pb2.RangeResponse:
-        answer = self._kv.range(ctx, rpc_pb2.RangeRequest(**request))
-        found = await answer if isinstance(answer, Pending) else answer
+        found = await _response(self._kv.range(ctx, rpc_pb2.RangeRequest(**request)))
         return rpc_pb2.RangeResponse.FromString(b"".join(found) if isinstance(found, list) else found)
 
     async def _events(
@@ -281,3 +280,7 @@ def _if_created(
     """Return a transaction that succeeds if the key was created at this revision. 0 means it must not exist."""
     compare = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.CREATE, create_revision=revision)
     return rpc_pb2.TxnRequest(compare=[compare], success=success, failure=failure)
+
+
+async def _response(reply: Reply) -> Any:
+    return await reply if isinstance(reply, Pending) else reply

@@ -23,7 +23,7 @@ from coord.server.state.auth import Caller
 from coord.server.state.ranges import Parts, check_streamable, is_large, stream_parts
 from coord.server.state.validation import check_delete, check_put, check_range, check_txn, readonly_ranges
 from coord.server.transport.grpc_calls import is_congested, per_connection
-from coord.server.transport.handler_table import CallStream, Context, Row, Rule
+from coord.server.transport.handler_table import CallStream, Context, Reply, Row, Rule
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ class KvApi:
             Row(methods.KV_COMPACT, self.compact, Rule.ADMIN),
         ]
 
-    def range(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
+    def range(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Reply:
         """Read keys. The read is linearizable, unless the request is marked as serializable.
 
         Raises:
@@ -89,13 +89,13 @@ class KvApi:
             return self._state.range(request)
         return after(barrier, lambda: self._read(ctx, request))
 
-    def _get(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
+    def _get(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Reply:
         """Like `_read`, for a request that has only a key."""
         if self._auth.enabled or self._must_wait(ctx):
             return self._read(ctx, request)
         return self._charged(self._state.get(request.key))
 
-    def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
+    def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Reply:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
         if request.range_end or self._must_wait(ctx):
@@ -135,7 +135,7 @@ class KvApi:
             while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
                 await stream.send(b"\n%b%b" % (varint(len(part)), part))
 
-    def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Any:
+    def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Reply:
         """Write one key.
 
         Raises:
@@ -149,7 +149,7 @@ class KvApi:
             return self._propose_if_permitted(ctx.identity, self._auth.check_put, request, put=request)
         return self._replica.propose_for(ctx.identity, put=request)
 
-    def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Any:
+    def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Reply:
         """Delete keys.
 
         Raises:
@@ -160,11 +160,13 @@ class KvApi:
             return self._propose_if_permitted(ctx.identity, self._auth.check_delete, request, delete_range=request)
         return self._replica.propose_for(ctx.identity, delete_range=request)
 
-    def _propose_if_permitted(self, caller: Caller, check: Callable[[Caller, T], None], request: T, **body: Any) -> Any:
+    def _propose_if_permitted(
+        self, caller: Caller, check: Callable[[Caller, T], None], request: T, **body: Any
+    ) -> Reply:
         replica = self._replica
         return when_permitted(replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body))
 
-    def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
+    def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Reply:
         """Run a transaction. Read-only transactions need no log entry.
 
         Raises:
@@ -177,7 +179,7 @@ class KvApi:
             self._replica, lambda: self._auth.check_txn(ctx.identity, request), lambda: self._txn(ctx, request)
         )
 
-    def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
+    def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Reply:
         try:
             check_txn(request, self._max_txn_ops)
         except Refused as refused:
@@ -190,7 +192,7 @@ class KvApi:
             return self._read_txn(ctx, request, reads)
         return Chained(barrier, partial(self._read_txn, ctx, request, reads))
 
-    def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest, reads: list[rpc_pb2.RangeRequest]) -> Any:
+    def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest, reads: list[rpc_pb2.RangeRequest]) -> Reply:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
         compares = request.compare[:]

@@ -17,7 +17,7 @@ from coord.server.member.renewals import Renewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.protocol import LEASE_TIME_TO_LIVE
 from coord.server.runtime.pending import Pending, after, pending_for
-from coord.server.transport.handler_table import Context, Identity, Row, Rule
+from coord.server.transport.handler_table import Context, Identity, Reply, Row, Rule
 
 _POSITIVE = 2**63 - 1
 
@@ -82,7 +82,7 @@ class LeaseApi:
         """
         return self._replica.propose_for(ctx.identity, lease_revoke=request)
 
-    def time_to_live(self, ctx: Context, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
+    def time_to_live(self, ctx: Context, request: rpc_pb2.LeaseTimeToLiveRequest) -> Reply:
         """Return a lease's remaining TTL, which only the leader knows.
 
         Raises:
@@ -91,14 +91,14 @@ class LeaseApi:
         if not self._auth.enabled or not request.keys:
             return self._time_to_live(request)
 
-        def check_and_answer() -> Any:
+        def check_and_answer() -> Reply:
             self._auth.check_leases(ctx.identity, (request.ID,))
             return self._time_to_live(request)
 
         # Without the barrier, the leader could return keys that this member has not applied yet.
         return after(self._replica.read_barrier(), check_and_answer)
 
-    def _time_to_live(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
+    def _time_to_live(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Reply:
         if self._lessor.primary:
             return self._time_to_live_as_leader(request)
         return pending_for(self._time_to_live_from_leader(request))
@@ -111,10 +111,10 @@ class LeaseApi:
         answer = self._time_to_live_as_leader(request)
         return await answer if isinstance(answer, Pending) else answer
 
-    def _time_to_live_as_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
+    def _time_to_live_as_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Reply:
         return answer_as_leader(self._replica, lambda: self._state.lease_time_to_live(request))
 
-    def leases(self, ctx: Context, request: rpc_pb2.LeaseLeasesRequest) -> Any:
+    def leases(self, ctx: Context, request: rpc_pb2.LeaseLeasesRequest) -> Reply:
         """List all leases.
 
         Raises:
@@ -123,7 +123,9 @@ class LeaseApi:
         scheduler = self._replica.scheduler
         return after(self._replica.read_barrier(), lambda: scheduler.run(self._state.lease_leases(ctx.identity)))
 
-    def keep_alive(self, ctx: Context, requests: list[rpc_pb2.LeaseKeepAliveRequest]) -> Any:
+    def keep_alive(
+        self, ctx: Context, requests: list[rpc_pb2.LeaseKeepAliveRequest]
+    ) -> list[bytes] | Pending[list[bytes]]:
         """Renew leases, with one response for each request.
 
         Raises:

@@ -10,7 +10,7 @@ import re
 from collections.abc import AsyncIterator, Iterator
 from hashlib import sha256
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from coord._core.version import __version__
 from coord._wire import methods, rpc_pb2
@@ -24,7 +24,7 @@ from coord.server.snapshot.backup_file import tree_parts
 from coord.server.storage.bbolt import first_pages
 from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.grpc_calls import per_connection
-from coord.server.transport.handler_table import CallStream, Context, Row, Rule
+from coord.server.transport.handler_table import CallStream, Context, Reply, Row, Rule
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
 
 # A client may set an alarm with an unknown type.
@@ -92,12 +92,12 @@ class MaintenanceApi:
         response.MergeFromString(extra.SerializeToString())
         return response
 
-    def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Any:
+    def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Reply:
         """Hash this member's keys. As in etcd, hashes are only comparable between members of the same version."""
         hashed = self._replica.scheduler.start(self._state.hash_kv_steps(0))
         return hashed.map(lambda found: rpc_pb2.HashResponse(header=found.header, hash=found.hash))
 
-    def hash_kv(self, ctx: Context, request: rpc_pb2.HashKVRequest) -> Any:
+    def hash_kv(self, ctx: Context, request: rpc_pb2.HashKVRequest) -> Reply:
         """Hash this member's keys at a revision. Members with the same data return the same hash.
 
         Raises:
@@ -132,7 +132,7 @@ class MaintenanceApi:
                 await send(part)
             await send(digest.digest())
 
-    def defragment(self, ctx: Context, request: rpc_pb2.DefragmentRequest) -> Any:
+    def defragment(self, ctx: Context, request: rpc_pb2.DefragmentRequest) -> Reply:
         """Shrink this member's database file.
 
         Raises:
@@ -160,7 +160,7 @@ class MaintenanceApi:
                 raise Refused(INVALID_DOWNGRADE_VERSION)
         return rpc_pb2.DowngradeResponse(header=self._state.header(), version=f"{major}.{minor}")
 
-    def move_leader(self, ctx: Context, request: rpc_pb2.MoveLeaderRequest) -> Any:
+    def move_leader(self, ctx: Context, request: rpc_pb2.MoveLeaderRequest) -> Reply:
         """Transfer leadership to another voter. Only the leader accepts this.
 
         Raises:
@@ -172,7 +172,7 @@ class MaintenanceApi:
         await self._network.move_leader(to)
         return rpc_pb2.MoveLeaderResponse()
 
-    def alarm(self, ctx: Context, request: rpc_pb2.AlarmRequest) -> Any:
+    def alarm(self, ctx: Context, request: rpc_pb2.AlarmRequest) -> Reply:
         """List, set or clear alarms.
 
         Listing also goes through the log, as in etcd: if this member rejects a write and proposes an alarm for it, a

@@ -51,7 +51,7 @@ from coord.server.peers.protocol import (
 from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import after, pending_for
 from coord.server.snapshot.send import SnapshotSender
-from coord.server.transport.handler_table import CallStream, Context, Row
+from coord.server.transport.handler_table import CallStream, Context, Reply, Row
 from coord.server.transport.http1 import Exchange
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, not_found
@@ -140,7 +140,7 @@ class PeerService:
         else:
             self._network.receive_from_unknown(sender, messages)
 
-    def lease_renew(self, ctx: Context, request: RenewRequest) -> Any:
+    def lease_renew(self, ctx: Context, request: RenewRequest) -> Reply:
         """Renew leases on behalf of another member's clients.
 
         Raises:
@@ -149,7 +149,7 @@ class PeerService:
         self._check_sender(ctx)
         return self._renewals.renew(request.leases)
 
-    def lease_time_to_live(self, ctx: Context, request: Any) -> Any:
+    def lease_time_to_live(self, ctx: Context, request: Any) -> Reply:
         """Return a lease's remaining TTL on behalf of another member's client.
 
         Raises:
@@ -169,7 +169,7 @@ class PeerService:
             seen=[each.ID for each in members.list() if self._network.senders.version(each.ID) is not None],
         )
 
-    def admit(self, ctx: Context, request: Newcomer) -> Any:
+    def admit(self, ctx: Context, request: Newcomer) -> Reply:
         """Make an empty server a member, and return the members.
 
         Raises:
@@ -177,7 +177,7 @@ class PeerService:
         """
         return pending_for(self._healing.admit(request)).map(lambda _: self.members(ctx, request))
 
-    def promote(self, ctx: Context, request: Any) -> Any:
+    def promote(self, ctx: Context, request: Any) -> Reply:
         """Promote a learner on behalf of another member's client.
 
         Raises:
@@ -188,7 +188,7 @@ class PeerService:
         pending = self._reconfiguration.promote(request.ID)
         return pending.map(lambda members: MemberPromoteResponse(header=header, members=members))
 
-    def hash(self, ctx: Context, request: HashRequest) -> Any:
+    def hash(self, ctx: Context, request: HashRequest) -> Reply:
         """Return the store's hash to another member for comparison.
 
         Raises:

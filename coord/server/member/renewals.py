@@ -33,7 +33,7 @@ RETRY_SECONDS: Final = 0.05
 REQUEST_LEASES: Final = 1000
 """No more batches are added to a request once it has this many leases."""
 
-Respond: TypeAlias = Callable[[Sequence[int], list[int]], Any]
+Respond: TypeAlias = Callable[[Sequence[int], list[int]], list[bytes]]
 
 
 class LeaderRenewals:
@@ -113,7 +113,7 @@ class Renewals:
         self._request: Pending[Any] | None = None
         replica.on_role_change.append(self._abandon_request)
 
-    def renew(self, leases: Sequence[int], respond: Respond) -> Any:
+    def renew(self, leases: Sequence[int], respond: Respond) -> list[bytes] | Pending[list[bytes]]:
         """Return `respond(leases, ttls)`, or a `Pending` for it. A TTL is 0 only when the lease and its keys are gone.
 
         Raises:

@@ -672,7 +672,7 @@ class Replica:
         self.fail_pending()
 
 
-def answer_as_leader(replica: Replica, answer: Callable[[], Steps[Any]]) -> Any:
+def answer_as_leader(replica: Replica, answer: Callable[[], Steps[T]]) -> T | Pending[Any]:
     """Respond once this member's leadership is confirmed: immediately if possible, otherwise through a `Pending`.
 
     A leader that was paused or partitioned does not know which leases its successor has renewed.
@@ -681,7 +681,7 @@ def answer_as_leader(replica: Replica, answer: Callable[[], Steps[Any]]) -> Any:
         Refused: If this member is not the leader, or the replica has stopped.
     """
 
-    def confirmed() -> Any:
+    def confirmed() -> T | Pending[T]:
         if not replica.state.lessor.primary:
             raise Refused(NO_LEADER)
         return replica.scheduler.run(answer())

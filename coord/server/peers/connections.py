@@ -38,7 +38,7 @@ _RETRY_FACTOR: Final = 1.125
 """A retry comes at most about an eighth of the outage late. With 2, an outage of 0.7 s caused elections."""
 
 _LENGTH: Final = struct.Struct(">I")
-_NO_RESPONSE: Final = "closed without a response; the member may refuse our certificate, or run an older coord"
+_NO_RESPONSE: Final = "closed without a response; the member may refuse our certificate"
 
 
 class Rejected(ConnectionError):

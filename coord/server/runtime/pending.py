@@ -155,6 +155,6 @@ def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) ->
     return _TaskResult(work, cancellable)
 
 
-def after(first: Pending[Any] | None, start: Callable[[], Any]) -> Any:
+def after(first: Pending[Any] | None, start: Callable[[], T]) -> T | Pending[Any]:
     """Call `start` once `first` is done, or immediately if it is None, and return a `Pending` for the result."""
     return start() if first is None else Chained(first, start)

@@ -33,7 +33,6 @@ REVOKES_PER_SECOND: Final = 1000
 SCHEDULED_PER_CALL: Final = 400
 """The maximum number of leases added to the expiry queue per call. Adding 100,000 in one call takes half a second."""
 _ID_MASK: Final = (1 << 64) - 1
-_MIN_TTL: Final = 1
 _UNSORTED_KEYS_MAX: Final = 16
 
 
@@ -79,8 +78,7 @@ class Lessor:
             raise Refused(LEASE_TTL_TOO_LARGE)
         if lease_id in self._leases:
             raise Refused(LEASE_EXISTS)
-        # Older versions enforced the minimum here instead of before proposing, so their entries can contain any TTL.
-        lease = Lease(lease_id, max(ttl, _MIN_TTL))
+        lease = Lease(lease_id, ttl)
         lease.epoch = self._epoch
         self._leases[lease_id] = lease
         if self.primary:

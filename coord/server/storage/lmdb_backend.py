@@ -16,7 +16,7 @@ from coord.server.runtime.invariant import invariant
 from coord.server.storage.backend import FORMAT, Bucket
 from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
 from coord.server.storage.files import DATABASE_FILE, DatabaseFiles, Files, RealFiles
-from coord.server.storage.flush import DONE, FAILED, FULL, FlushJob, measure_sizes, needed_format, write_format
+from coord.server.storage.flush import DONE, FAILED, FULL, FlushJob, measure_sizes
 from coord.server.storage.overlay import BucketOverlay
 from coord.server.storage.reading import DatabaseReader, read_applied, read_chunks, read_format, read_many
 
@@ -336,13 +336,10 @@ def _open_databases(environment: lmdb.Environment) -> dict[Bucket, Any]:
 
 def _check_format(environment: lmdb.Environment, databases: Mapping[Bucket, Any], directory: Path) -> None:
     with environment.begin() as transaction:
-        version, needed = read_format(transaction, databases), needed_format(transaction, databases)
+        version = read_format(transaction, databases)
     if not 1 <= version <= FORMAT:
         age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
         raise UnsupportedFormat(f"{directory}: backend format {version} was written by {age} (this one reads {FORMAT})")
-    if version < needed:  # early versions stored users under format 1
-        with environment.begin(write=True) as transaction:
-            write_format(transaction, databases)
 
 
 _LMDB_RECORD_OVERHEAD = 48

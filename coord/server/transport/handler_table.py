@@ -1,6 +1,6 @@
 """The handler table: the methods that the server offers, independent of the transport.
 
-A unary handler is a plain function ``handler(ctx, request) -> message | bytes | Pending``. A stream handler is ``async
+A unary handler is a plain function ``handler(ctx, request) -> Reply``. A stream handler is ``async
 handler(ctx, stream)``; for a server stream the request is the first message received. A batched handler serves a stream
 that has one response for each request, and needs no task: ``handler(ctx, requests) -> list[bytes] | Pending`` returns
 the responses to one or more leading requests, and is called again with the rest.
@@ -17,9 +17,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from coord._wire import statuses
 from coord._wire.methods import MEMBER_LIST, METHODS, SNAPSHOT, STATUS, Kind, Method
@@ -29,6 +29,9 @@ from coord.server.runtime.metrics import Histogram
 from coord.server.runtime.pending import Chained, Pending
 
 _log = logger(__name__)
+
+Reply: TypeAlias = Message | bytes | Pending[Any]
+"""The result of a unary handler: the response, which may already be encoded, now or later."""
 
 
 class Rule(enum.Enum):

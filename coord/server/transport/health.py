@@ -1,20 +1,16 @@
 """gRPC's standard health service."""
 
 import asyncio
-from typing import Any
 
-from coord._wire import rpc_pb2, statuses
+from coord._wire import statuses
+from coord._wire.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused, Status
 from coord.server.transport.handler_table import CallStream, Context, Row
 
-# Encoded health service messages. The request has one string in field 1, like AuthUserGetRequest.
-_SERVING = b"\x08\x01"
-_NOT_SERVING = b"\x08\x02"
-_SERVICE_UNKNOWN = b"\x08\x03"
-_REQUEST = rpc_pb2.AuthUserGetRequest
-_CHECK = Method("/grpc.health.v1.Health/Check", _REQUEST, None, Kind.UNARY)
-_WATCH = Method("/grpc.health.v1.Health/Watch", _REQUEST, None, Kind.SERVER_STREAM)
+_UNKNOWN_SERVICE = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+_CHECK = Method("/grpc.health.v1.Health/Check", HealthCheckRequest, HealthCheckResponse, Kind.UNARY)
+_WATCH = Method("/grpc.health.v1.Health/Watch", HealthCheckRequest, HealthCheckResponse, Kind.SERVER_STREAM)
 
 
 class Health:
@@ -49,8 +45,8 @@ class Health:
             Row(_WATCH, self._watch, needs_leader=False, always_served=True),
         ]
 
-    def _check(self, ctx: Context, request: Any) -> bytes:
-        if request.name:
+    def _check(self, ctx: Context, request: HealthCheckRequest) -> HealthCheckResponse:
+        if request.service:
             raise Refused(Status(statuses.NOT_FOUND, "unknown service"))
         return self._state()
 
@@ -58,8 +54,9 @@ class Health:
         request = await stream.receive()
         while True:
             changed = self._changed
-            await stream.send(_SERVICE_UNKNOWN if request.name else self._state())
+            await stream.send(_UNKNOWN_SERVICE if request.service else self._state())
             await changed.wait()
 
-    def _state(self) -> bytes:
-        return _SERVING if self._serving else _NOT_SERVING
+    def _state(self) -> HealthCheckResponse:
+        status = HealthCheckResponse.SERVING if self._serving else HealthCheckResponse.NOT_SERVING
+        return HealthCheckResponse(status=status)

@@ -1,8 +1,7 @@
 """Self-signed certificates for --auto-tls and --peer-auto-tls.
 
 They encrypt connections but do not authenticate them: anyone who can redirect a connection can impersonate the other
-side. As in etcd, members therefore do not verify them, so they effectively never expire. Earlier versions of coord do
-verify them. For compatibility, all members' certificates share one name and one issuer, whose key anyone can derive.
+side. As in etcd, members therefore do not verify them, so they effectively never expire.
 
 Source: etcd client/pkg/transport/listener.go SelfCert.
 """
@@ -30,8 +29,6 @@ _log = logger(__name__)
 _MEMBER = "member.coord.internal"
 """The host name in peer certificates. They are valid for any address, because addresses may change."""
 
-_ISSUER_SEED = int.from_bytes(b"issuer of --peer-auto-tls")
-
 
 def add_certificates(config: ServerConfig) -> None:
     """Generate any missing certificates that `config` requires, and set their paths in `config`.
@@ -42,22 +39,22 @@ def add_certificates(config: ServerConfig) -> None:
     fixtures, years = Path(config.directory, "fixtures"), config.self_signed_cert_validity
     if config.client_security.makes_certificate:
         hosts = [parse_url(url).host for url in config.listen_client_urls]
-        cert, key, _ = _files(fixtures / "client", hosts, years)
+        cert, key = _files(fixtures / "client", hosts, years)
         config.client_security = replace(config.client_security, cert_file=cert, key_file=key)
     if config.peer_security.makes_certificate:
-        cert, key, _ = _files(fixtures / "peer", [_MEMBER], years, issuer_seed=_ISSUER_SEED)
+        cert, key = _files(fixtures / "peer", [_MEMBER], years)
         config.peer_security = replace(
             config.peer_security, cert_file=cert, key_file=key, skip_server_verification=True
         )
 
 
-def _files(directory: Path, hosts: Sequence[str], years: int, issuer_seed: int = 0) -> list[str]:
-    """Return the paths of a certificate, its key and its issuer's certificate, generating them if needed."""
-    paths = [directory / name for name in ("cert.pem", "key.pem", "ca.pem")]
+def _files(directory: Path, hosts: Sequence[str], years: int) -> list[str]:
+    """Return the paths of a certificate and its key, generating them if needed."""
+    paths = [directory / name for name in ("cert.pem", "key.pem")]
     try:
         if not all(path.exists() for path in paths):
             make_directories(RealFiles(), directory)  # also creates the data directory on first start
-            for path, content in zip(paths, _make(hosts, years, issuer_seed), strict=True):
+            for path, content in zip(paths, _make(hosts, years), strict=True):
                 with open(open_private(path, os.O_CREAT | os.O_TRUNC), "wb") as file:
                     file.write(content)
             _log.warning("generated a certificate; it encrypts but does not authenticate", path=str(paths[0]))
@@ -70,32 +67,28 @@ def _files(directory: Path, hosts: Sequence[str], years: int, issuer_seed: int =
     return [str(path) for path in paths]
 
 
-def _make(hosts: Sequence[str], years: int, issuer_seed: int) -> tuple[bytes, bytes, bytes]:
+def _make(hosts: Sequence[str], years: int) -> tuple[bytes, bytes]:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     key = ec.generate_private_key(ec.SECP256R1())
-    issuer = ec.derive_private_key(issuer_seed, ec.SECP256R1()) if issuer_seed else key
-    certificates = [_certificate(each, issuer, hosts, years).public_bytes(Encoding.PEM) for each in (key, issuer)]
-    return certificates[0], key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), certificates[1]
+    certificate = _certificate(key, hosts, years).public_bytes(Encoding.PEM)
+    return certificate, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def _certificate(key: Any, issuer: Any, hosts: Sequence[str], years: int) -> Any:
+def _certificate(key: Any, hosts: Sequence[str], years: int) -> Any:
     from cryptography import x509
     from cryptography.hazmat.primitives.hashes import SHA256
 
-    def name(owner: Any) -> x509.Name:
-        text = "coord issuer" if owner is issuer else "coord member"
-        return x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, text)])
-
+    name = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "coord")])
     now = datetime.now(UTC)
-    builder = x509.CertificateBuilder(name(issuer), name(key), key.public_key(), x509.random_serial_number())
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
     return (
         builder.not_valid_before(now - timedelta(hours=1))  # allow for clock skew
         .not_valid_after(now + years * timedelta(days=365))
-        .add_extension(x509.BasicConstraints(ca=key is issuer, path_length=None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False)
-        .sign(issuer, SHA256())
+        .sign(key, SHA256())
     )
 
 

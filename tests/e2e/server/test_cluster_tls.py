@@ -231,7 +231,7 @@ def test_members_may_make_their_own_certificates_and_use_them_after_they_expire(
         home = first.data_dir / "fixtures" / "peer"
         home.mkdir(parents=True)
         expired = Cert(home, None, days=(-2, -1))
-        for name, path in (("cert.pem", expired.file), ("key.pem", expired.key_file), ("ca.pem", expired.file)):
+        for name, path in (("cert.pem", expired.file), ("key.pem", expired.key_file)):
             (home / name).write_bytes(path.read_bytes())
         for name, member in members.items():
             member.start(flags=[f"--name={name}", f"--initial-cluster={initial}", "--peer-auto-tls"], wait=False)

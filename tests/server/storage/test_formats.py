@@ -69,7 +69,7 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path / "db", map_size=1 << 20)
     assert backend.applied == (6, 3)
     number = int(fixture.name.removeprefix("format-").partition(".")[0])
-    assert backend.format == max(number, 2)  # every fixture has users, which format 1 must not contain
+    assert backend.format == number
     missing = {bucket for bucket, since in {Bucket.V2: 2, Bucket.CLUSTER: 3}.items() if number < since}
     assert not any(list(backend.scan(bucket)) for bucket in missing)
     for bucket in set(Bucket) - missing:
