@@ -29,7 +29,7 @@ from coord.server.storage.files import RealFiles
 from coord.server.storage.wal.log import SEGMENT_SIZE
 from coord.server.transport.grpc_calls import StreamCall
 from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import Context, Row, Table
+from coord.server.transport.handler_table import Context, Route, Table
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 
 ID = 2**62
@@ -145,7 +145,11 @@ class Member:
         for peer in self._peers:
             peer.send(data, partial(replicated.resolve, None))
         self._log.append(data, partial(synced.resolve, None))
-        synced.on_done(lambda _: after(replicated if self._peers else None, partial(self._committed, batch)))
+
+        def commit(_: object) -> None:
+            after(replicated if self._peers else None, partial(self._committed, batch))
+
+        synced.on_done(commit)
 
     def _committed(self, batch: list[Write]) -> None:
         self._writing = False
@@ -213,7 +217,7 @@ class Watches:
             stream.on_sent = partial(self._flush, stream)
 
 
-def handlers(member: Member) -> list[Row]:
+def handlers(member: Member) -> list[Route]:
     def txn(ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         if all(each.HasField("request_range") for each in request.success):
             return member.read(READ)
@@ -223,15 +227,15 @@ def handlers(member: Member) -> list[Row]:
         return member.read([RENEWED] * len(requests))
 
     return [
-        Row(methods.KV_PUT, lambda ctx, request: member.write(request, PUT)),
-        Row(methods.KV_TXN, txn),
-        Row(methods.KV_RANGE, lambda ctx, request: member.read(FOUND)),
-        Row(methods.KV_DELETE_RANGE, lambda ctx, request: member.write(request, DELETED)),
-        Row(methods.WATCH, member.watches.serve),
-        Row(methods.LEASE_GRANT, lambda ctx, request: GRANTED),
-        Row(methods.LEASE_REVOKE, lambda ctx, request: rpc_pb2.LeaseRevokeResponse(header=HEADER)),
-        Row(methods.LEASE_KEEP_ALIVE, renew, batched=True),
-        Row(methods.STATUS, lambda ctx, request: rpc_pb2.StatusResponse(header=HEADER, leader=ID)),
+        Route(methods.KV_PUT, lambda ctx, request: member.write(request, PUT)),
+        Route(methods.KV_TXN, txn),
+        Route(methods.KV_RANGE, lambda ctx, request: member.read(FOUND)),
+        Route(methods.KV_DELETE_RANGE, lambda ctx, request: member.write(request, DELETED)),
+        Route(methods.WATCH, member.watches.serve),
+        Route(methods.LEASE_GRANT, lambda ctx, request: GRANTED),
+        Route(methods.LEASE_REVOKE, lambda ctx, request: rpc_pb2.LeaseRevokeResponse(header=HEADER)),
+        Route(methods.LEASE_KEEP_ALIVE, renew, batched=True),
+        Route(methods.STATUS, lambda ctx, request: rpc_pb2.StatusResponse(header=HEADER, leader=ID)),
     ]
 
 

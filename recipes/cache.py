@@ -179,10 +179,10 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
             ClosedError, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
-        with self._followed().waking(AsyncMailbox()) as news:
+        with self._followed().waking(AsyncMailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
                 await run_async(mirror.confirm(Retrier(self._client._backend, deadline)))
-                if mirror.revision < revision and not await news.wait(self._left(deadline)):
+                if mirror.revision < revision and not await changed.wait(self._left(deadline)):
                     text = f"timed out waiting for {self._label} to reach revision {revision}"
                     raise WaitTimeout(text, revision=revision)
         return mirror.snapshot

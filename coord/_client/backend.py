@@ -53,7 +53,7 @@ class Hub(Protocol):
         """Seconds since the server last responded."""
         ...
 
-    def trouble(self) -> CoordError | None:
+    def last_error(self) -> CoordError | None:
         """The reason the stream is not open, or None if it is."""
         ...
 
@@ -168,8 +168,8 @@ class BackendBase(Backend):
 
         got: Outcome | None = await self._wait(lambda: outcomes[0] if outcomes else None, listen, until=deadline)
         if got is None:
-            trouble = keeper.last_error(ttl) or CallTimeout("the server did not respond", unanswered=1)
-            raise _timed_out("no lease was granted in time", trouble)
+            last_error = keeper.last_error(ttl) or CallTimeout("the server did not respond", unanswered=1)
+            raise _timed_out("no lease was granted in time", last_error)
         if isinstance(got, CoordError):
             raise got
         return got
@@ -299,7 +299,7 @@ class Watching:
         # _wait returns as soon as it has dequeued a batch, so a cancellation cannot lose one.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:
-            raise _timed_out("timed out waiting for an event", self._hub.trouble())
+            raise _timed_out("timed out waiting for an event", self._hub.last_error())
         token, batch = got
         self._hub.consumed(token, batch_size(batch))
         return batch
@@ -315,7 +315,7 @@ class Watching:
             lambda: self._inbox.confirmed(len(self._tokens)), self._inbox.listen, until=deadline
         )
         if got is None:
-            raise _timed_out("the server did not confirm the watch in time", self._hub.trouble())
+            raise _timed_out("the server did not confirm the watch in time", self._hub.last_error())
         return got
 
     def close(self) -> None:
@@ -348,34 +348,38 @@ class Declared:
         """See `coord._core.backend.Declared.settled`."""
         got = await self._backend._wait(self._lease, self._declaration.subscribe, until=deadline)
         if got is None:
-            trouble = self._declaration.last_error or self._backend.keeper.last_error(self._declaration.ttl)
-            raise _timed_out("the key was not stored in time; the client keeps trying", trouble)
+            last_error = self._declaration.last_error or self._backend.keeper.last_error(self._declaration.ttl)
+            raise _timed_out("the key was not stored in time; the client keeps trying", last_error)
         return got
 
     def _lease(self) -> int | None:
         declaration = self._declaration
         if declaration.error is not None:
             raise declaration.error
-        trouble = declaration.last_error
-        if declaration.lease is None and trouble is not None and not isinstance(trouble, (LeaseNotFound, *TRANSIENT)):
-            raise trouble
+        last_error = declaration.last_error
+        if (
+            declaration.lease is None
+            and last_error is not None
+            and not isinstance(last_error, (LeaseNotFound, *TRANSIENT))
+        ):
+            raise last_error
         return declaration.lease
 
     def update(self, value: bytes) -> None:
         """See `coord._core.backend.Declared.update`."""
         self._declaration.update(value)
 
-    def set_farewell(self, value: bytes) -> None:
-        """See `coord._core.backend.Declared.set_farewell`."""
-        self._declaration.shutdown_farewell = value
+    def set_final_value(self, value: bytes) -> None:
+        """See `coord._core.backend.Declared.set_final_value`."""
+        self._declaration.shutdown_final_value = value
 
     def drop(self) -> None:
         """See `coord._core.backend.Declared.drop`."""
         self._declaration.withdraw()
 
-    async def withdraw(self, farewell: bytes | None = None) -> None:
+    async def withdraw(self, final_value: bytes | None = None) -> None:
         """See `coord._core.backend.Declared.withdraw`."""
-        self._declaration.withdraw(farewell)  # before any interrupt can occur; the rest only waits
+        self._declaration.withdraw(final_value)  # before any interrupt can occur; the rest only waits
         try:
             await self._backend._wait(
                 lambda: True if self._declaration.stage is Stage.ENDED else None,
@@ -386,10 +390,10 @@ class Declared:
             return  # closing revokes the lease, which deletes the key
 
 
-def _timed_out(text: str, trouble: CoordError | None) -> CallTimeout:
+def _timed_out(text: str, last_error: CoordError | None) -> CallTimeout:
     """Return the error for a timed-out wait, including the cause if the server was unreachable."""
-    error = CallTimeout(text if trouble is None else f"{text}: {trouble}")
-    error.__cause__ = trouble
+    error = CallTimeout(text if last_error is None else f"{text}: {last_error}")
+    error.__cause__ = last_error
     return error
 
 

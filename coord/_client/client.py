@@ -76,7 +76,7 @@ class ClientBase:
     """State shared by `AsyncClient` and `Client`."""
 
     _core: Core
-    _place: server_address.ServerAddress
+    _server_address: server_address.ServerAddress
     _probe: threading.Thread | None = None
 
     def __init__(self, *, namespace: str | bytes, timeout: Timeout) -> None:
@@ -96,7 +96,7 @@ class ClientBase:
         )
 
     def __del__(self) -> None:
-        if hasattr(self, "_core") and self._core.forgotten:
+        if hasattr(self, "_core") and self._core.unclosed:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, stacklevel=2, source=self)
 
     @property
@@ -133,7 +133,7 @@ class ClientBase:
         """
         health = self._history.monitor.health
         if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
-            self._probe = start_probe(self._core.settings, self._history, self._place.revive)
+            self._probe = start_probe(self._core.settings, self._history, self._server_address.revive)
         return health
 
 
@@ -178,17 +178,19 @@ class AsyncClient(ClientBase, AsyncRecipes):
         if namespace is None:
             namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
-        self._place = server_address.find(url)
+        self._server_address = server_address.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
+            settings = connection_settings(
+                self._server_address.url, user, password, tls, self._server_address.use_variables
+            )
         except BaseException:
-            self._place.leave()
+            self._server_address.leave()
             raise
-        self._connection = AsyncConnection(settings, self._history, unreachable=self._place.async_revive)
+        self._connection = AsyncConnection(settings, self._history, unreachable=self._server_address.async_revive)
         self._core = self._connection.core
-        self._caller = AsyncCaller(self._connection, self._place, self._namespace, self._timeout)
+        self._caller = AsyncCaller(self._connection, self._server_address, self._namespace, self._timeout)
         self._unchecked_backend = AsyncBackend(
-            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
+            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._server_address.revive
         )
         self._tasks = AsyncBackgroundTasks(self._unchecked_backend)
 
@@ -216,8 +218,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
                 try:
                     await self._connection.close()
                 finally:
-                    if self._place.embedded is not None:
-                        await async_in_thread(self._place.leave)
+                    if self._server_address.embedded is not None:
+                        await async_in_thread(self._server_address.leave)
 
     # --- keys
 
@@ -454,7 +456,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             ForkedError: If the embedded server runs in the parent process.
         """
-        self._place.check_process()
+        self._server_address.check_process()
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
@@ -463,7 +465,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        self._place.check_process()
+        self._server_address.check_process()
         return self._tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:

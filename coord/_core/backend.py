@@ -157,7 +157,7 @@ class Declared(Protocol):
         """Replace the value. The keeper writes it as soon as possible."""
         ...
 
-    def set_farewell(self, value: bytes) -> None:
+    def set_final_value(self, value: bytes) -> None:
         """Set the final value to write if the client is closed, or the process exits, before `withdraw` is called."""
         ...
 
@@ -165,10 +165,10 @@ class Declared(Protocol):
         """Schedule the key for deletion without waiting."""
         ...
 
-    async def withdraw(self, farewell: bytes | None = None) -> None:
+    async def withdraw(self, final_value: bytes | None = None) -> None:
         """Delete the key and stop maintaining it. Like `Backend.withdraw`, this cannot be interrupted.
 
-        If given, `farewell` is written as the key's final value before the deletion, so that watchers see it.
+        If given, `final_value` is written as the key's final value before the deletion, so that watchers see it.
         """
         ...
 

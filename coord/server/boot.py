@@ -15,7 +15,7 @@ from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord._wire.statuses import Status
 from coord.server.config.server_config import ServerConfig
-from coord.server.local_member import Disk, Member
+from coord.server.local_member import Disk, LocalMember
 from coord.server.member.admission import Admission, Quota, max_cost
 from coord.server.member.bootstrap import (
     FIRST_TERM,
@@ -47,7 +47,7 @@ from coord.server.snapshot.receive import IncomingSnapshot
 from coord.server.snapshot.recover import forcing_new_cluster
 from coord.server.state.machine import StateMachine
 from coord.server.state.members import conf_state_of
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 from coord.server.storage.data_dir import DataDir
 from coord.server.storage.errors import StorageError
 from coord.server.storage.lmdb_backend import LmdbBackend, default_map_size
@@ -78,7 +78,7 @@ def open_member(
     log: LogSizes | None = None,
     membership: Membership | None = None,
     on_fatal: Callable[[BaseException], None] | None = None,
-) -> Member:
+) -> LocalMember:
     """Open the member described by `config`, ready to be started on `loop`.
 
     Args:
@@ -127,7 +127,7 @@ def _open_on_disk(
     log: LogSizes,
     membership: Membership | None,
     end: Callable[[BaseException], None],
-) -> Member:
+) -> LocalMember:
     refuse_etcd_directory(config)
     files = environment.files
     directory = DataDir(files, Path(config.directory))
@@ -155,7 +155,7 @@ def _open_on_disk(
         raise
 
 
-def _found_alone(config: ServerConfig, backend: Backend, environment: Environment) -> Membership:
+def _found_alone(config: ServerConfig, backend: StorageBackend, environment: Environment) -> Membership:
     return found_alone(load_newcomer(config, backend, environment.random), environment.wall_time())
 
 
@@ -166,7 +166,7 @@ def _assemble(
     recovered: Recovered,
     storage: _Storage | None,
     end: Callable[[BaseException], None],
-) -> Member:
+) -> LocalMember:
     """Create a member's components. They call each other, so the closures refer to components created later."""
 
     def fatal(error: BaseException) -> None:
@@ -225,12 +225,16 @@ def _assemble(
     )
     dialer, heartbeat = environment.dialer(Certificates(config.peer_security)), config.heartbeat_interval_ms / 1000
     network: Network = Network(loop, replica, raft, heartbeat, dialer, lambda offer: member.fetch_snapshot(offer))
-    member: Member = Member(config, loop, replica, backend, log_writer, clock, disk, network)
+    member: LocalMember = LocalMember(config, loop, replica, backend, log_writer, clock, disk, network)
     return member
 
 
 def _make_state(
-    config: ServerConfig, identity: MemberIdentity, backend: Backend, term: Callable[[], int], clock: PauseDetector
+    config: ServerConfig,
+    identity: MemberIdentity,
+    backend: StorageBackend,
+    term: Callable[[], int],
+    clock: PauseDetector,
 ) -> StateMachine:
     """Restore the state machine from the backend."""
     state = StateMachine(
@@ -253,7 +257,7 @@ def _make_state(
 
 
 def _make_raft(
-    config: ServerConfig, environment: Environment, recovered: Recovered, backend: Backend, state: StateMachine
+    config: ServerConfig, environment: Environment, recovered: Recovered, backend: StorageBackend, state: StateMachine
 ) -> RaftDriver:
     own, conf = recovered.metadata.member_id, conf_state_of(state.members.list())
     if not recovered.last_index and own in conf.voters and len(conf.voters) > 1:
@@ -274,7 +278,7 @@ def _make_raft(
 
 def _make_admission(
     config: ServerConfig,
-    backend: Backend,
+    backend: StorageBackend,
     state: StateMachine,
     log_writer: LogWriter,
     disk: Disk | None,

@@ -62,7 +62,7 @@ class Disk:
     incoming: IncomingSnapshot
 
 
-class Member:
+class LocalMember:
     """An opened member. Call `start` to serve requests.
 
     Attributes:

@@ -30,7 +30,7 @@ from coord.server.api.watch import WatchApi
 from coord.server.boot import open_member
 from coord.server.config.server_config import DEFAULT_PEER_URL, ServerConfig
 from coord.server.config.urls import Url, parse_url
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.bootstrap import open_database
 from coord.server.member.compaction import AutoCompactor, make_compaction_policy
 from coord.server.member.environment import Environment
@@ -48,7 +48,7 @@ from coord.server.transport.certificates import Certificates
 from coord.server.transport.expiry import CHECK_SECONDS, CertificateExpiry
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.grpc_server import GrpcServer, report_failure
-from coord.server.transport.handler_table import Row, Table
+from coord.server.transport.handler_table import Route, Table
 from coord.server.transport.health import Health
 from coord.server.transport.http1 import Handler
 from coord.server.transport.http2.keepalive import KeepalivePolicy
@@ -128,7 +128,7 @@ class Server:
         self._passwords = Passwords(config.bcrypt_cost)
         self._on_idle = on_idle or (lambda _: True)
         self._customize_table = customize_table
-        self._member: Member | None = None
+        self._member: LocalMember | None = None
         self._table: Table | None = None
         self._grpc: GrpcServer | None = None
         self._peers: GrpcServer | None = None
@@ -149,7 +149,7 @@ class Server:
         return [str(url) for url in self._urls]
 
     @property
-    def member(self) -> Member:
+    def member(self) -> LocalMember:
         """The cluster member that this server runs.
 
         Raises:
@@ -172,7 +172,7 @@ class Server:
     @property
     def calls(self) -> int:
         """Number of calls since startup; a stream counts once."""
-        return 0 if self._table is None else sum(row.metrics.started for row in self._table)
+        return 0 if self._table is None else sum(route.metrics.started for route in self._table)
 
     def is_idle(self) -> bool:
         """Whether there are currently no client connections or leases."""
@@ -257,7 +257,7 @@ class Server:
             probes = web_handler(Access.of(config), partial(waiting.find_page, first_start))
             clients = self._make_grpc(Table(()), probes)
             clients.holding = True
-            peers = self._make_peer_server(waiting.peer_rows(first_start), partial(waiting.refuse_call, first_start))
+            peers = self._make_peer_server(waiting.peer_routes(first_start), partial(waiting.refuse_call, first_start))
             self._waiting_servers = [clients, peers]
             self._listen_for_clients(clients, certificates, probes, probes)
             self._listen_for_peers(peers, config.peer_listeners(len(config.members())))
@@ -290,7 +290,7 @@ class Server:
         self._tasks.append(task := asyncio.create_task(work))
         task.add_done_callback(check)
 
-    def _make_table(self, member: Member) -> Table:
+    def _make_table(self, member: LocalMember) -> Table:
         config, replica, network = self.config, member.replica, member.network
         tokens, users = self._tokens, member.state.auth
         authenticator = Authenticator(replica, tokens, certificates=config.client_security.client_cert_auth)
@@ -298,18 +298,18 @@ class Server:
         kv = KvApi(replica, member.compaction_finished, max_txn_ops=config.max_txn_ops)
         self._owners = LeaseOwners(replica) if config.revoke_on_exit else None
         leases = LeaseApi(replica, network.ask_leader, identify, self._owners)
-        rows: list[Row] = [
-            *kv.rows(),
-            *WatchApi(replica, identify, progress_interval_s=config.watch_progress_interval_s).rows(),
-            *leases.rows(),
-            *ConcurrencyApi(kv, leases, member.state.watch_hub, authenticator.identify_first).rows(),
-            *AuthApi(replica, tokens, self._passwords).rows(),
-            *ClusterApi(member).rows(),
-            *MaintenanceApi(member, quota_bytes=config.quota_bytes, expiry=self._expiry).rows(),
-            *self.health.rows(),
+        routes: list[Route] = [
+            *kv.routes(),
+            *WatchApi(replica, identify, progress_interval_s=config.watch_progress_interval_s).routes(),
+            *leases.routes(),
+            *ConcurrencyApi(kv, leases, member.state.watch_hub, authenticator.identify_first).routes(),
+            *AuthApi(replica, tokens, self._passwords).routes(),
+            *ClusterApi(member).routes(),
+            *MaintenanceApi(member, quota_bytes=config.quota_bytes, expiry=self._expiry).routes(),
+            *self.health.routes(),
         ]
         table = Table(
-            rows,
+            routes,
             slow_seconds=config.warning_unary_ms / 1000,
             leaderless=lambda: not replica.leader or network.disk_hangs,
             learner=partial(member.state.members.is_learner, member.identity.member_id),
@@ -326,7 +326,7 @@ class Server:
             self._customize_table(table)
         return table
 
-    def _update_service(self, member: Member, table: Table) -> None:
+    def _update_service(self, member: LocalMember, table: Table) -> None:
         table.out_of_service = member.full_disk.out_of_service
         self.health.set_serving(self.started and table.serving and not table.out_of_service)
         if table.out_of_service:
@@ -347,7 +347,7 @@ class Server:
             http=http,
         )
 
-    def _http_handlers(self, member: Member, table: Table, backups: Backups) -> tuple[Handler, Handler]:
+    def _http_handlers(self, member: LocalMember, table: Table, backups: Backups) -> tuple[Handler, Handler]:
         """Return the HTTP/1.1 handlers for client addresses and for metrics addresses."""
         config = self.config
         access, pages = Access.of(config), Pages(member, table, backups, self._expiry, self._serving_clients)
@@ -356,7 +356,7 @@ class Server:
         v3, v2 = gateway.handle if config.enable_grpc_gateway else None, V2Api(member, table, self._passwords).handle
         return web_handler(access, pages.find, v3, v2, self._serving_clients), web_handler(access, pages.find_health)
 
-    async def _serve_peers(self, member: Member) -> None:
+    async def _serve_peers(self, member: LocalMember) -> None:
         network = member.network
         network.removed.on_done(lambda _: self._refuse_calls())
         network.must_stop.on_done(lambda _: self.request_stop())
@@ -369,7 +369,7 @@ class Server:
         strict = config.strict_reconfig_check
         service = PeerService(member.replica, network, member.snapshot_sender, member.full_disk, healing, strict=strict)
         accept = partial(service.accept, config.receive_bytes_max + _PEER_MESSAGE_MARGIN, self._handler_failed)
-        self._peers = self._make_peer_server(service.rows(), accept)
+        self._peers = self._make_peer_server(service.routes(), accept)
         self._listen_for_peers(self._peers, urls)
         for url in map(parse_url, urls):
             if not url.is_local and not (url.secure and config.peer_security.verifies_clients):
@@ -383,10 +383,10 @@ class Server:
         if config.may_found and len(listed) <= 1 and not config.discovery.enabled:
             self._run_in_background(_advise_join(member))
 
-    def _make_peer_server(self, rows: list[Row], http: Handler) -> GrpcServer:
+    def _make_peer_server(self, routes: list[Route], http: Handler) -> GrpcServer:
         security = self.config.peer_security
         return GrpcServer(
-            Table(rows),
+            Table(routes),
             receive_bytes_max=self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN,
             keepalive=KeepalivePolicy(
                 min_ping_interval_s=_PEER_PING_INTERVAL_S,
@@ -519,7 +519,7 @@ class Server:
         _log.info("closed etcd server", name=self.config.name)
 
 
-async def _release_without_quorum(member: Member, grpc: GrpcServer) -> None:
+async def _release_without_quorum(member: LocalMember, grpc: GrpcServer) -> None:
     """Stop holding the clients' connections if a starting member has data but finds no leader."""
     while grpc.holding:
         await asyncio.sleep(_HOLD_CLIENTS_S)
@@ -527,7 +527,7 @@ async def _release_without_quorum(member: Member, grpc: GrpcServer) -> None:
             grpc.release()
 
 
-async def _advise_join(member: Member) -> None:
+async def _advise_join(member: LocalMember) -> None:
     """Warn once if a member whose flags list only itself is part of a larger cluster."""
     changed = asyncio.Event()
     member.replica.on_members_changed.append(changed.set)

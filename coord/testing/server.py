@@ -19,7 +19,7 @@ from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, R
 from coord.errors import UsageError
 from coord.server.run.embedded import EmbeddedServer
 from coord.server.state.validation import readonly_ranges
-from coord.server.transport.handler_table import Context, Row, Table
+from coord.server.transport.handler_table import Context, Route, Table
 from coord.testing.proxy import Link, Proxy
 
 
@@ -212,20 +212,20 @@ class _Authentication:
 
     def attach(self, table: Table) -> None:
         """Require a token for all etcd methods. Health checks are exempt."""
-        table.rows[methods.AUTHENTICATE.path] = Row(methods.AUTHENTICATE, self._authenticate, needs_leader=False)
+        table.routes[methods.AUTHENTICATE.path] = Route(methods.AUTHENTICATE, self._authenticate, needs_leader=False)
         table.authorizer = self
 
     def drop(self) -> None:
         """Invalidate all tokens."""
         self._valid = set()
 
-    def authorize(self, ctx: Context, row: Row, request: Any) -> None:
+    def authorize(self, ctx: Context, route: Route, request: Any) -> None:
         """Check the token of a call, see `coord.server.transport.handler_table.Authorizer`.
 
         Raises:
             Refused: If the token is missing or invalid.
         """
-        if row.method.path.startswith("/etcdserverpb.") and row.method is not methods.AUTHENTICATE:
+        if route.method.path.startswith("/etcdserverpb.") and route.method is not methods.AUTHENTICATE:
             token = ctx.metadata.get("token")
             if token not in self._valid:
                 raise Refused(INVALID_AUTH_TOKEN)
@@ -252,8 +252,8 @@ class _Replies:
     def attach(self, table: Table) -> None:
         """Wrap the handlers of all writes."""
         for method in _WRITES:
-            row = table.rows[method.path]
-            row.handler = partial(self._respond, row.handler)
+            route = table.routes[method.path]
+            route.handler = partial(self._respond, route.handler)
 
     def lose_next(self) -> None:
         """Drop the response to the next write."""

@@ -307,10 +307,10 @@ class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
     async def _run_consumer(self, backend: Backend) -> None:
         self._consumer_caller = async_caller()
         if (following := self._following) is not None:
-            with following.waking(AsyncMailbox()) as news:
-                await self._consume(following, news, backend)
+            with following.waking(AsyncMailbox()) as changed:
+                await self._consume(following, changed, backend)
 
-    async def _consume(self, following: FollowTask[M], news: AsyncMailbox, backend: Backend) -> None:
+    async def _consume(self, following: FollowTask[M], changed: AsyncMailbox, backend: Backend) -> None:
         """Do slow work after changes, such as writing the state file, in a second background task."""
 
     async def changes(self) -> AsyncIterator[C]:
@@ -331,10 +331,10 @@ class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
                         yield change
         following = self._followed()
         state = None
-        with following.waking(AsyncMailbox()) as news:
+        with following.waking(AsyncMailbox()) as changed:
             while not following.closed:
                 following.check()
                 before, state = state, following.follower.snapshot
                 for change in following.follower.diff(before, state):
                     yield change
-                await news.wait()
+                await changed.wait()

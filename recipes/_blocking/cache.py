@@ -105,10 +105,10 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
             ClosedError, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
-        with self._followed().waking(Mailbox()) as news:
+        with self._followed().waking(Mailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
                 run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
-                if mirror.revision < revision and not news.wait(self._left(deadline)):
+                if mirror.revision < revision and not changed.wait(self._left(deadline)):
                     text = f"timed out waiting for {self._label} to reach revision {revision}"
                     raise WaitTimeout(text, revision=revision)
         return mirror.snapshot

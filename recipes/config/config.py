@@ -318,7 +318,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         if self._following is None:  # a forked child continues where its parent's callback was
             self._delivered = follower.snapshot
 
-    async def _consume(self, following: FollowTask[ConfigMirror[T]], news: AsyncMailbox, backend: Backend) -> None:
+    async def _consume(self, following: FollowTask[ConfigMirror[T]], changed: AsyncMailbox, backend: Backend) -> None:
         """Save each valid state to the cache file, and call `on_change` for each change."""
         state, pending = self._delivered or following.follower.snapshot, PendingChange[T](self._label)
         if state.error is not None:  # otherwise `on_change` is not called for the first state
@@ -331,7 +331,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 await async_in_thread(self._save_state, following)
                 pending.add(following.follower.diff(before, state))
                 if pending.change is None or pending.delay(backend.now()):
-                    await news.wait(pending.delay(backend.now()))
+                    await changed.wait(pending.delay(backend.now()))
                 elif (error := await async_try_call(self._on_change, pending.change)) is not None:
                     pending.failed(error, backend.now())
                 else:
@@ -552,10 +552,10 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     async def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
         following = self._followed()
-        with following.waking(AsyncMailbox()) as news:
+        with following.waking(AsyncMailbox()) as changed:
             follower = following.follower
             while following.active and (not follower.has_read or follower.snapshot.stored_revision < revision):
-                if not await news.wait(self._left(deadline)):
+                if not await changed.wait(self._left(deadline)):
                     break
 
     def _over_kept(self, texts: Texts) -> Texts:

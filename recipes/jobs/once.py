@@ -150,8 +150,8 @@ class OnceGuardBase(GuardBase):
             elif isinstance(error, Exception):
                 try:
                     await self._job.record(self, self._run._failed(time.time(), error))
-                except CoordError as trouble:  # this must not mask the job's own exception
-                    logger.warning("could not record the failure of the job %r: %s", self.name, trouble)
+                except CoordError as failure:  # this must not mask the job's own exception
+                    logger.warning("could not record the failure of the job %r: %s", self.name, failure)
         finally:
             await self._release()
         if error is None:

@@ -371,8 +371,8 @@ class Share(GroupMirror):
                 return
             try:
                 await self._claim(number, min(until, self._backend.now() + ATTEMPT_SECONDS))
-            except (*TRANSIENT, *RECOVERABLE) as trouble:
-                logger.debug("shard %d of %r could not be claimed: %s", number, self._options.name, trouble)
+            except (*TRANSIENT, *RECOVERABLE) as failure:
+                logger.debug("shard %d of %r could not be claimed: %s", number, self._options.name, failure)
                 self._retry = True
                 return
 

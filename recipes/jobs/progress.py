@@ -500,8 +500,8 @@ class AsyncProgress(Checked):
             return
         try:
             await reporter.fail(f"{type(error).__name__}: {error}".rstrip(": "), timeout=self._timeout)
-        except CoordError as trouble:
-            error.add_note(f"this failure could not be written to the progress of {self.job!r}: {trouble}")
+        except CoordError as failure:
+            error.add_note(f"this failure could not be written to the progress of {self.job!r}: {failure}")
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
         """Return the current progress of the job.

@@ -44,7 +44,7 @@ MAX_NAMES: Final = 100
 """etcd allows 128 conditions in a transaction, and a fenced write needs one for each name."""
 
 
-class Member(NamedTuple):
+class LockSpec(NamedTuple):
     """One lock of a set. `mode` is "lock", "read" or "write"."""
 
     name: bytes
@@ -61,7 +61,7 @@ class Member(NamedTuple):
         return self.name if self.mode == "lock" else both_of(self.name)
 
 
-Won = Mapping[Member, Ownership]
+Won = Mapping[LockSpec, Ownership]
 
 _RULES: Final[Mapping[str, Callable[[bytes], QueueRules]]] = {
     "lock": lock_rules,
@@ -71,7 +71,7 @@ _RULES: Final[Mapping[str, Callable[[bytes], QueueRules]]] = {
 
 
 async def take_all(
-    backend: Backend, members: Sequence[Member], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
+    backend: Backend, members: Sequence[LockSpec], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
 ) -> G:
     """Like `WaitQueue.take`, for several names. If one of them is lost in the meantime, start over."""
 
@@ -102,11 +102,11 @@ def proof_of(won: Won) -> tuple[Compare, ...]:
     return tuple(owns(each.ticket.key, each.fence) for each in won.values())
 
 
-def in_order(names: Iterable[str | bytes], modes: Iterable[str]) -> list[Member]:
+def in_order(names: Iterable[str | bytes], modes: Iterable[str]) -> list[LockSpec]:
     """Validate, deduplicate and sort the locks. A name that is both read and written is taken for writing."""
     keys = [check_unreserved(encode_name(name, "a lock")) for name in names]
-    wanted = set(map(Member, keys, modes))
-    members = sorted(each for each in wanted if each.mode != "read" or Member(each.name, "write") not in wanted)
+    wanted = set(map(LockSpec, keys, modes))
+    members = sorted(each for each in wanted if each.mode != "read" or LockSpec(each.name, "write") not in wanted)
     if not 1 <= len(members) <= MAX_NAMES:
         raise UsageError(f"expected 1 to {MAX_NAMES} names, got {len(members)}")
     return members

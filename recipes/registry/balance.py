@@ -116,7 +116,7 @@ LONGEST_EJECTION_SECONDS: Final = 300.0
 class _Ejection:
     count: int  # the number of consecutive ejections
     until: float
-    forgotten_at: float
+    resets_at: float
 
 
 class Ejections:
@@ -134,7 +134,7 @@ class Ejections:
 
     def failed(self, key: bytes, now: float) -> None:
         """Record a failed request. Failures during an ejection are ignored, since those requests predate it."""
-        self._ejections = {each: known for each, known in self._ejections.items() if now < known.forgotten_at}
+        self._ejections = {each: known for each, known in self._ejections.items() if now < known.resets_at}
         known = self._ejections.get(key)
         if known is not None and now < known.until:
             return

@@ -307,22 +307,22 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         backend = self._client._backend
         # For 0, skip `client_deadline`, which would add time for a request that is never sent.
         until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
-        with self._followed().waking(AsyncMailbox()) as news:
+        with self._followed().waking(AsyncMailbox()) as changed:
             while True:
                 mirror, now = self._mirror, backend.now()
                 try:
                     chosen = self._picker.pick(mirror.snapshot, mirror.retained, _as_bytes(key), now, counted=counted)
                     return replace(chosen, _report=self.failed)
                 except NoInstances:
-                    if not await news.wait(self._left(until)):
+                    if not await changed.wait(self._left(until)):
                         raise
 
-    async def _consume(self, following: FollowTask[InstanceMirror], news: AsyncMailbox, backend: Backend) -> None:
+    async def _consume(self, following: FollowTask[InstanceMirror], changed: AsyncMailbox, backend: Backend) -> None:
         """Write the state file now and after changes, at most once every `SAVE_SECONDS`."""
         try:
             while following.active:
                 await async_in_thread(self._save, following)
-                await news.wait()
+                await changed.wait()
                 await run_async(backend.sleep(until=backend.now() + SAVE_SECONDS))
         finally:
             self._save(following)  # not in a thread: the event loop may be closing

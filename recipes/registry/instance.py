@@ -95,7 +95,7 @@ class Instance:
     def key(self) -> bytes:
         """The key under which the instance is stored."""
         suffix = "" if self.layout == "coord" else FOREIGN_LAYOUTS[self.layout].suffix
-        return service_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
+        return _cached_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
 
     def _encode(self) -> bytes:
         """Serialize the instance."""
@@ -132,7 +132,6 @@ def check_instance(instance: Instance) -> Instance:
     return instance
 
 
-@lru_cache(maxsize=1024)  # views sort their instances by key
 def service_prefix(service: str, layout: Layout = "coord") -> bytes:
     """Return the key prefix of a service, or of all services if the name is empty.
 
@@ -154,6 +153,7 @@ def service_prefix(service: str, layout: Layout = "coord") -> bytes:
         raise UsageError(f"service must be valid UTF-8, got {service!r}") from error
 
 
+_cached_prefix: Final = lru_cache(maxsize=1024)(service_prefix)  # views sort thousands of instances by key
 _parsed: Final[WeakValueDictionary[tuple[Any, ...], Instance]] = WeakValueDictionary()
 
 

@@ -130,7 +130,7 @@ def async_before_worker_exit(master: GunicornMaster, stop: Callable[[], object])
     """Do nothing: the application's lifespan ends while the event loop still runs."""
 
 
-class Claim:
+class AddressLock:
     """A machine-wide lock that selects one of the processes serving an address to register it.
 
     The kernel releases it when the process dies.

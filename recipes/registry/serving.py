@@ -1,7 +1,7 @@
 """Registers a server at the address it listens on, once for all of its worker processes.
 
-All workers that share an address form one instance. The worker that holds the `coord.recipes.registry.listening.Claim`
-registers it. If that worker dies, the kernel releases the claim and another worker takes over before the lease expires.
+All workers that share an address form one instance. The worker that holds the `AddressLock` registers it. If that
+worker dies, the kernel releases the lock and another worker takes over before the lease expires.
 gunicorn can briefly have no workers while its master keeps the port open, so an exiting worker leaves the registration
 in place on a separate lease.
 
@@ -30,7 +30,7 @@ from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
-    Claim,
+    AddressLock,
     GunicornMaster,
     async_before_worker_exit,
     async_check_ports,
@@ -171,7 +171,7 @@ class AsyncServing(Checked):
             self._before_sigterm.done()
 
     async def _register(self, backend: Backend, address: str) -> None:
-        with closing(Claim(self._service, address)) as claim:
+        with closing(AddressLock(self._service, address)) as claim:
             await run_async(_eventually(backend, claim.take))
             async_served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
@@ -194,7 +194,7 @@ class AsyncServing(Checked):
             await async_check_ports(self._address)
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    async def _hand_over(self, claim: Claim, key: bytes) -> None:
+    async def _hand_over(self, claim: AddressLock, key: bytes) -> None:
         """Let another worker replace the registration without a gap."""
         backend = self._client._backend
         try:

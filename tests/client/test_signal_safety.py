@@ -21,7 +21,7 @@ from coord._client.connection import endpoints, health, history
 from coord._client.connection.history import History, Mark
 from coord._client.connection.state import Core
 from coord._client.http2 import transport_threads
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_threads import Pool
 from coord._client.leases import declarations, keeper, ledger, renewal
 from coord._client.leases import thread as keeper_thread
@@ -160,7 +160,7 @@ def test_a_renewal_that_is_interrupted_by_another_or_by_the_close(responding: An
         made = Pool(responding.endpoint)
 
         def renew(made: Pool = made) -> None:
-            with contextlib.suppress(*(Broken, ClosedError) if closes else ()):
+            with contextlib.suppress(*(TransportError, ClosedError) if closes else ()):
                 for _ in range(2):  # the second reuses the first one's stream
                     assert made.call_on_stream(methods.LEASE_KEEP_ALIVE.path, b"", now() + 20, ()) == b"renewed"
 

@@ -53,7 +53,7 @@ class FakeHub:
     def lag(self) -> float:
         return 1.5
 
-    def trouble(self) -> CoordError | None:
+    def last_error(self) -> CoordError | None:
         return Unavailable("nobody home")
 
 

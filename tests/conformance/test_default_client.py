@@ -42,7 +42,7 @@ def test_what_a_loop_leaves_behind_goes_with_the_next(server: ServerProcess, mon
 def test_a_guard_keeps_what_its_loop_leaves_behind(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
 
-    async def take() -> tuple[coord.AsyncClient, AsyncGuard]:
+    async def take() -> tuple[coord.aio.Client, AsyncGuard]:
         return coord.aio.default_client(), await coord.aio.lock("default/kept", timeout=20).acquire()
 
     async def look() -> bool:

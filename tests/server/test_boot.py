@@ -19,7 +19,7 @@ from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord._wire.statuses import Refused
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member import commands
 from coord.server.member.bootstrap import BootRefused, check_consistency, open_database
 from coord.server.member.environment import Environment
@@ -54,18 +54,18 @@ class FatalErrors(list[BaseException]):
     """Collects fatal errors instead of exiting."""
 
 
-async def started(config: ServerConfig, *, memory: bool = False) -> Member:
+async def started(config: ServerConfig, *, memory: bool = False) -> LocalMember:
     member = open_member(config, asyncio.get_running_loop(), memory=memory, on_fatal=FatalErrors().append)
     await member.start()
     return member
 
 
-def value(member: Member, key: bytes) -> bytes | None:
+def value(member: LocalMember, key: bytes) -> bytes | None:
     found = RangeResponse.FromString(member.state.range(RangeRequest(key=key)))
     return found.kvs[0].value if found.kvs else None
 
 
-async def put(member: Member, key: bytes, text: bytes) -> PutResponse:
+async def put(member: LocalMember, key: bytes, text: bytes) -> PutResponse:
     return PutResponse.FromString(await member.replica.propose(put=PutRequest(key=key, value=text)))
 
 
@@ -98,7 +98,7 @@ def test_half_of_an_entry_never_reaches_the_database(tmp_path: Path) -> None:
         backend.close()
         assert b"half" not in stored
 
-    async def break_between_two_writes(member: Member) -> None:
+    async def break_between_two_writes(member: LocalMember) -> None:
         def half(_: PutRequest) -> None:
             member.state.store.put(b"half", b"x", 0)
             raise RuntimeError("apply is broken")

@@ -26,13 +26,13 @@ from coord.server.config.file import from_file
 from coord.server.config.flag_table import FLAGS
 from coord.server.transport import gateway, http1
 from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import Row, Table
+from coord.server.transport.handler_table import Route, Table
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.json_codec import next_message, parse_first
 from coord.server.transport.web import Access, web_handler
 from tests.server.transport.http2.peer import HEADERS, Client, Network
 
-TABLE = Table([Row(methods.KV_PUT, lambda ctx, request: b"")])
+TABLE = Table([Route(methods.KV_PUT, lambda ctx, request: b"")])
 
 # --- HTTP/2
 

@@ -4,13 +4,13 @@ import ast
 from collections.abc import Iterator
 
 from coord import errors
-from coord.errors import CoordError, LeaseLost, RequestError
+from coord.errors import Compacted, CoordError, LeaseLost
 from tests.style.sources import Source, library, report, sample
 
 KINDS = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, CoordError)}
-MAKERS = {"loss_type": LeaseLost, "wire_status.error": RequestError}
+MAKERS = {"loss_type": LeaseLost, "error_mapping.error": Compacted}
 """Other functions that build an error from the same arguments."""
-OWN = {"write", "sent"}  # arguments of `coord._wire.status.error` itself
+OWN = {"write", "sent"}  # arguments of `coord._wire.error_mapping.error` itself
 
 
 def undeclared(source: Source) -> Iterator[str]:

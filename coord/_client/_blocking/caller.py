@@ -14,7 +14,7 @@ from coord._client.calls import Call
 from coord._client.connection import retry
 from coord._client.connection.connection import StreamEnded
 from coord._client.http2.dialing import TIMED_OUT
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.server_address import ServerAddress
 from coord._core import clock
 from coord._core.durations import Timeout, timeout_seconds
@@ -52,7 +52,7 @@ class Caller:
             while deadline is None or clock.now() < deadline:
                 if (message := opened.receive(deadline)) is not None:
                     yield message
-            opened.attempts.give_up(Broken(TIMED_OUT), clock.now())
+            opened.attempts.give_up(TransportError(TIMED_OUT), clock.now())
         except StreamEnded:
             return
         finally:

@@ -103,17 +103,19 @@ class Client(ClientBase, Recipes):
         if namespace is None:
             namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
-        self._place = server_address.find(url)
+        self._server_address = server_address.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
+            settings = connection_settings(
+                self._server_address.url, user, password, tls, self._server_address.use_variables
+            )
         except BaseException:
-            self._place.leave()
+            self._server_address.leave()
             raise
-        self._connection = Connection(settings, self._history, unreachable=self._place.revive)
+        self._connection = Connection(settings, self._history, unreachable=self._server_address.revive)
         self._core = self._connection.core
-        self._caller = Caller(self._connection, self._place, self._namespace, self._timeout)
+        self._caller = Caller(self._connection, self._server_address, self._namespace, self._timeout)
         self._unchecked_backend = BlockingBackend(
-            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
+            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._server_address.revive
         )
         self._tasks = BackgroundTasks(self._unchecked_backend)
 
@@ -141,8 +143,8 @@ class Client(ClientBase, Recipes):
                 try:
                     self._connection.close()
                 finally:
-                    if self._place.embedded is not None:
-                        in_thread(self._place.leave)
+                    if self._server_address.embedded is not None:
+                        in_thread(self._server_address.leave)
 
     # --- keys
 
@@ -379,7 +381,7 @@ class Client(ClientBase, Recipes):
         Raises:
             ForkedError: If the embedded server runs in the parent process.
         """
-        self._place.check_process()
+        self._server_address.check_process()
         return self._unchecked_backend
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
@@ -388,7 +390,7 @@ class Client(ClientBase, Recipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        self._place.check_process()
+        self._server_address.check_process()
         return self._tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:

@@ -23,14 +23,14 @@ from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
 from coord._client.http2 import dialing
 from coord._client.http2.dialing import IDLE_SECONDS, TIMED_OUT, Metadata
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
 from coord._client.http2.transport_threads import Pool
 from coord._client.settings import Settings
 from coord._core import events, fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
-from coord._wire import methods, status, statuses
+from coord._wire import error_mapping, methods, statuses
 from coord._wire.methods import Method
 from coord._wire.statuses import Status
 from coord.errors import ClosedError, UsageError
@@ -50,14 +50,14 @@ def _parse(method: Method, answer: bytes | Status) -> Any:
     """Parse a response message.
 
     Raises:
-        Broken: If the server returned an error status or an unparsable message.
+        TransportError: If the server returned an error status or an unparsable message.
     """
     if isinstance(answer, Status):
-        raise Broken(answer)
+        raise TransportError(answer)
     try:
         return method.response.FromString(answer)
     except DecodeError as error:
-        raise Broken(Status(statuses.INTERNAL, "Exception deserializing response")) from error
+        raise TransportError(Status(statuses.INTERNAL, "Exception deserializing response")) from error
 
 
 class StreamEnded(Exception):
@@ -167,7 +167,7 @@ class AsyncConnection(_AsyncOwner):
             try:
                 # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 return call.read(await self._attempt(attempts))
-            except Broken as failure:
+            except TransportError as failure:
                 self.core.failed(attempts, failure)
                 first = failure
             return call.read(await self._retry(attempts, first))
@@ -219,7 +219,7 @@ class AsyncConnection(_AsyncOwner):
                 None if failover is None else failover.stop_connecting,
             )
             opened = await pool.stream(method.path, message, until, metadata, waker, leave)
-        except Broken as failure:
+        except TransportError as failure:
             self.core.report(attempts, failure)
             attempts.give_up(failure, now())
         return AsyncStream(self.core, attempts, opened, pool, failover)
@@ -242,7 +242,7 @@ class AsyncConnection(_AsyncOwner):
         """Send the request once and return the response message.
 
         Raises:
-            Broken: If no response message arrived.
+            TransportError: If no response message arrived.
         """
         core, call = self.core, attempts.call
         pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
@@ -258,7 +258,7 @@ class AsyncConnection(_AsyncOwner):
         core.answered(attempts, response)
         return response
 
-    async def _retry(self, attempts: Attempts, first: Broken) -> Any:
+    async def _retry(self, attempts: Attempts, first: TransportError) -> Any:
         """Repeat a call whose first attempt failed, until it gets a response.
 
         Raises:
@@ -275,7 +275,7 @@ class AsyncConnection(_AsyncOwner):
                 attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
             try:
                 return await self._attempt(attempts)
-            except Broken as failure:
+            except TransportError as failure:
                 self.core.failed(attempts, failure)
                 raise
 
@@ -286,7 +286,7 @@ class AsyncConnection(_AsyncOwner):
             attempts.give_up(state.outcome.exception(), now())
 
         return await tenacity.AsyncRetrying(
-            retry=tenacity.retry_if_exception_type(Broken),
+            retry=tenacity.retry_if_exception_type(TransportError),
             stop=lambda _: attempts.is_expired(now()),
             wait=lambda _: attempts.delay(now()),
             before_sleep=before_sleep,
@@ -294,11 +294,11 @@ class AsyncConnection(_AsyncOwner):
             retry_error_callback=give_up,
         )(attempt)
 
-    async def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+    async def _before_retry(self, attempts: Attempts, failure: TransportError) -> None:
         """Report the retry, and start the local server if it is unreachable."""
         if events.listeners:
             events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
-        if not (failure.sent and status.row(failure.status).reached):
+        if not (failure.sent and error_mapping.lookup(failure.status).reached):
             await self.revive(attempts.deadline)
 
     def _pool(self, endpoint: Endpoint) -> AsyncPool:
@@ -318,7 +318,7 @@ class AsyncConnection(_AsyncOwner):
         """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Broken: If the server does not respond.
+            TransportError: If the server does not respond.
         """
         if failover is not None and await failover.earlier_answer() is not None:
             return
@@ -327,11 +327,13 @@ class AsyncConnection(_AsyncOwner):
             check = pool.call if failover is None else failover.check
             try:
                 answer = await check(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
-            except Broken as failure:
+            except TransportError as failure:
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
-            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != status.NOT_TAKEN:
-                raise Broken(status.unreached(answer.text), sent=False)  # from a proxy that cannot reach the server
+            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != error_mapping.NOT_TAKEN:
+                raise TransportError(
+                    error_mapping.unreached(answer.text), sent=False
+                )  # from a proxy that cannot reach the server
         self.core.worked(pool)
 
     async def _exchange(
@@ -349,9 +351,11 @@ class AsyncConnection(_AsyncOwner):
         message, sent_at = request.SerializeToString(), now()
         try:
             answer = await ask(method.path, message, until, token)
-            if answer is status.NOT_TAKEN:  # the server closed the connection first, for example at a request limit
+            if (
+                answer is error_mapping.NOT_TAKEN
+            ):  # the server closed the connection first, for example at a request limit
                 answer = await ask(method.path, message, until, token)
-        except Broken as failure:
+        except TransportError as failure:
             pool.ready = False
             if failure.status is TIMED_OUT:
                 pool.failed(TIMED_OUT, sent_at)
@@ -370,7 +374,7 @@ class AsyncConnection(_AsyncOwner):
         if login.needed(now()):
             left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
             if not await async_acquire_lock(self._login_lock, left):
-                raise Broken(status.CONNECT_TIMED_OUT, sent=False)
+                raise TransportError(error_mapping.CONNECT_TIMED_OUT, sent=False)
             try:
                 if login.needed(now()):
                     await self._login(pool, self.core.until(attempts, CONNECT_SHARE))
@@ -383,7 +387,7 @@ class AsyncConnection(_AsyncOwner):
         """Fetch a token, or detect that authentication is disabled.
 
         Raises:
-            Broken: If another attempt may succeed. The call itself was not sent.
+            TransportError: If another attempt may succeed. The call itself was not sent.
             CoordError: If the credentials are wrong.
         """
         login = self.core.login
@@ -393,15 +397,15 @@ class AsyncConnection(_AsyncOwner):
             request = methods.AUTHENTICATE.request(name=login.user, password=password)
             try:
                 response = await self._exchange(pool, methods.AUTHENTICATE, request, until, ())
-            except Broken as failure:
+            except TransportError as failure:
                 if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
                     continue
-                if status.row(failure.status).again:
+                if error_mapping.lookup(failure.status).retryable:
                     failure.sent = False
                     raise
                 if failure.status.text != statuses.AUTH_NOT_ENABLED.text:
                     where = pool.endpoint.address
-                    raise status.error(failure.status, write=False, endpoint=where, user=login.user) from None
+                    raise error_mapping.error(failure.status, write=False, endpoint=where, user=login.user) from None
                 login.not_enabled()
             else:
                 login.last_password = password
@@ -458,7 +462,7 @@ class AsyncStream:
         """
         try:
             self._raw.send(message.SerializeToString())
-        except Broken as failure:
+        except TransportError as failure:
             self._fail(failure, broken_connection=True)
 
     async def receive(self, until: float | None = None) -> Any:
@@ -476,7 +480,7 @@ class AsyncStream:
             if isinstance(answer, Status) and not answer.code:
                 raise StreamEnded
             response = _parse(self.attempts.call.method, answer)
-        except Broken as failure:
+        except TransportError as failure:
             self._fail(failure, broken_connection=answer is None)
         self._core.heard()
         self._core.worked(self._pool)
@@ -498,7 +502,7 @@ class AsyncStream:
         """Close the stream. Idempotent."""
         self._raw.cancel()
 
-    def _fail(self, failure: Broken, *, broken_connection: bool) -> NoReturn:
+    def _fail(self, failure: TransportError, *, broken_connection: bool) -> NoReturn:
         self.cancel()
         self._pool.ready = False
         if broken_connection:

@@ -16,7 +16,7 @@ from coord._client.address import Endpoint
 from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
 from coord._client.http2.dialing import CHECK_SECONDS, HEALTH_CHECK, SILENT, TIMED_OUT, Metadata
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool, AsyncRawStream
 from coord._core.clock import now
 from coord._wire import statuses
@@ -57,7 +57,7 @@ class AsyncFailover:
         it does at `until`. It stays open until the call's deadline, and its response counts for the later attempts.
 
         Raises:
-            Broken: If no response arrived.
+            TransportError: If no response arrived.
         """
         attempts = self._attempts
         if attempts.earlier and (answer := await self.earlier_answer()) is not None:
@@ -66,7 +66,7 @@ class AsyncFailover:
         call = await self._pool.begin(path, message, attempts.deadline, metadata, self.stop_connecting)
         try:
             return await self._wait(call, math.inf if until is None or until == attempts.deadline else until, leaves)
-        except Broken as failure:
+        except TransportError as failure:
             if failure.status in (SILENT, TIMED_OUT) and not attempts.call.write:
                 attempts.earlier += (call,)
             raise
@@ -86,7 +86,7 @@ class AsyncFailover:
     async def earlier_answer(self) -> bytes | None:
         """Return the response to an earlier attempt, if one has arrived."""
         for call in self._attempts.earlier:
-            with contextlib.suppress(Broken):  # its failure was reported when it was repeated
+            with contextlib.suppress(TransportError):  # its failure was reported when it was repeated
                 if isinstance(answer := await call.wait(now()), bytes):
                     return answer
         return None
@@ -120,10 +120,10 @@ class AsyncFailover:
             if (answer := await self.earlier_answer()) is not None:
                 break
             if now() >= until:
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
             due = call.silent_at(CHECK_SECONDS, CHECK_SECONDS)
             if due <= now() and await self._leave() and leaves:
-                raise Broken(SILENT)
+                raise TransportError(SILENT)
             # Thousands of calls may wait for an overloaded member, so each wakes up less often as it gets older.
             due = max(due, now() + (now() - began) / 8)
         return answer
@@ -131,6 +131,6 @@ class AsyncFailover:
     async def _responds(self, endpoint: Endpoint) -> bool:
         try:
             answer = await self._pool_of(endpoint).call(HEALTH_CHECK, b"", now() + CHECK_SECONDS, ())
-        except (Broken, CoordError):
+        except (TransportError, CoordError):
             return False
         return isinstance(answer, bytes) or answer.code != statuses.UNAVAILABLE  # as from a proxy without a server

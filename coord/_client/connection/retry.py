@@ -1,7 +1,7 @@
 """The retry policy: after each failure, `Attempts` decides whether and when to try again. No I/O.
 
 Reads are retried until the deadline. A write is retried only if it definitely was not executed (see
-`coord._wire.status`) or is idempotent. Otherwise it fails with `OutcomeUnknown`.
+`coord._wire.error_mapping`) or is idempotent. Otherwise it fails with `OutcomeUnknown`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any, Final, NoReturn
 from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection.history import Mark
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
-from coord._wire import status as wire_status
+from coord._wire import error_mapping
 from coord.errors import RequestRefused
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
@@ -78,7 +78,7 @@ class Attempts:
     avoid: frozenset[Endpoint] = frozenset()
     earlier: tuple[Any, ...] = ()
 
-    def failed(self, failure: Broken, now: float, *, fresh: bool, can_login: bool) -> None:
+    def failed(self, failure: TransportError, now: float, *, fresh: bool, can_login: bool) -> None:
         """Record a failed attempt.
 
         Args:
@@ -91,14 +91,14 @@ class Attempts:
             CoordError: If the failure is not retryable.
         """
         self.count += 1
-        row = wire_status.row(failure.status)
-        self.unanswered += failure.sent and row.open
-        if row.login and can_login and self.logins < MAX_LOGINS:
+        mapping = error_mapping.lookup(failure.status)
+        self.unanswered += failure.sent and mapping.maybe_applied
+        if mapping.login and can_login and self.logins < MAX_LOGINS:
             self.logins += 1
             self.pauses_next = False
-        elif self.is_unknown(failure) or self.once or not (row.again or (row.leave and fresh)):
+        elif self.is_unknown(failure) or self.once or not (mapping.retryable or (mapping.fail_over and fresh)):
             self.give_up(failure, now)
-        elif row.leave and fresh:
+        elif mapping.fail_over and fresh:
             self.avoid |= {self.endpoint}
             self.pauses_next = False
         else:
@@ -117,18 +117,18 @@ class Attempts:
         left = math.inf if self.deadline is None else self.deadline - now
         return min(jittered(exponential_delay(self.rounds, DELAY_FIRST, DELAY_LIMIT)), left / 2)
 
-    def is_unknown(self, failure: Broken) -> bool:
+    def is_unknown(self, failure: TransportError) -> bool:
         """Return whether this is a write that may have been applied despite the failure."""
-        return self.call.write and failure.sent and wire_status.row(failure.status).open
+        return self.call.write and failure.sent and error_mapping.lookup(failure.status).maybe_applied
 
-    def give_up(self, failure: Broken, now: float) -> NoReturn:
+    def give_up(self, failure: TransportError, now: float) -> NoReturn:
         """Fail the call with this failure.
 
         Raises:
             RequestError: Always. It has a cause unless the server rejected the request.
         """
         elapsed = round(now - self.started, 3)
-        made = wire_status.error(
+        made = error_mapping.error(
             failure.status,
             write=self.call.write,
             sent=failure.sent,

@@ -17,11 +17,11 @@ from coord._client.connection.history import History
 from coord._client.connection.login import Login
 from coord._client.connection.retry import ATTEMPT_MINIMUM, Attempts
 from coord._client.http2.dialing import PoolBase
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.settings import Settings
 from coord._core import fork
 from coord._core.clock import now
-from coord._wire import status, statuses
+from coord._wire import error_mapping, statuses
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost
 
 
@@ -60,7 +60,7 @@ class Core:
         return "closed" if self.closed else f"{self._addresses.replace(' ', '')} {state}"
 
     @property
-    def forgotten(self) -> bool:
+    def unclosed(self) -> bool:
         """Whether the connection was created in this process and is still open."""
         return not self.closed and self.generation == fork.generation()
 
@@ -125,7 +125,7 @@ class Core:
                 lost.add_note("the write that detected this was applied to the new history")
             raise
 
-    def failed(self, attempts: Attempts, failure: Broken) -> None:
+    def failed(self, attempts: Attempts, failure: TransportError) -> None:
         """Record a failed attempt.
 
         Raises:
@@ -135,7 +135,7 @@ class Core:
         fresh = self._has_others(attempts, now())
         attempts.failed(failure, now(), fresh=fresh, can_login=self.login.user is not None)
 
-    def report(self, attempts: Attempts, failure: Broken) -> None:
+    def report(self, attempts: Attempts, failure: TransportError) -> None:
         """Record a failure. Avoid its endpoint or drop its token if either was at fault.
 
         Raises:
@@ -143,17 +143,17 @@ class Core:
         """
         if self.closed and not attempts.is_unknown(failure):
             raise ClosedError("the client was closed during the call") from failure.__cause__
-        row = status.row(failure.status)
-        if row.leave:
+        mapping = error_mapping.lookup(failure.status)
+        if mapping.fail_over:
             self.endpoints.failed(attempts.endpoint, now())
-        if row.login:
+        if mapping.login:
             self.login.refused(attempts.login_generation)
         if attempts.pinned:
             return  # This concerns one member, not the health of the whole cluster.
         if attempts.once and attempts.started < self._newest_answered:
             return  # A later call got a response, so this is no sign of an outage.
-        if row.leave or row.open:
-            self.silent(status.error(failure.status, write=False))
+        if mapping.fail_over or mapping.maybe_applied:
+            self.silent(error_mapping.error(failure.status, write=False))
         else:
             self.heard()
 

@@ -88,7 +88,7 @@ def configure(
 def clients_in_use() -> list[Any]:
     """Return the open default clients that were created from `configure` or the environment."""
     loops = [clients.get(None) for loop, clients in list(loop_clients.items()) if not loop.is_closed()]
-    return [each for each in (_default if _in_use else None, *loops) if each is not None and each._core.forgotten]
+    return [each for each in (_default if _in_use else None, *loops) if each is not None and each._core.unclosed]
 
 
 def already_in_use(client: object) -> UsageError:
@@ -157,7 +157,7 @@ def shared_settings() -> dict[str, Any]:
             client = _own_client()  # connecting to the same URL would start a second server
         else:
             return dict(configured)
-    client._place.check_process()
+    client._server_address.check_process()
     return settings_of(client)
 
 
@@ -257,7 +257,7 @@ def default_or_later() -> Client | DefaultClient:
 
 def _close_default() -> None:
     for client in (*(each.client if each.loop is None else each.companion for each in client_choices), _default):
-        if client is not None and client._core.forgotten:  # a forked child does not close clients that it never used
+        if client is not None and client._core.unclosed:  # a forked child does not close clients that it never used
             client.close()
 
 

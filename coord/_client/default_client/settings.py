@@ -76,7 +76,7 @@ def settings_of(client: Any) -> dict[str, Any]:
     """Return the arguments for another client with the same server, namespace and user."""
     settings = client._core.settings
     return {
-        "url": None if client._place.local else url_of(client),
+        "url": None if client._server_address.local else url_of(client),
         "namespace": client.namespace,
         "timeout": client.timeout,
         "user": settings.user,

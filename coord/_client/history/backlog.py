@@ -16,7 +16,7 @@ from coord._client.history.decoding import essentials, revision_of
 from coord._client.history.scope import KeyRange
 from coord._core import clock
 from coord._core.model import WatchEvent
-from coord._wire import methods, rpc_pb2, status, statuses
+from coord._wire import error_mapping, methods, rpc_pb2, statuses
 from coord._wire.watch import WatchSpec, create_request, read_events
 from coord.errors import CallTimeout, PermissionDenied, Unavailable
 
@@ -122,7 +122,7 @@ class AsyncBacklog:
 
 def _cancellation(reply: rpc_pb2.WatchResponse) -> Exception:
     if reply.compact_revision:
-        return status.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
+        return error_mapping.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
     if reply.cancel_reason.endswith(statuses.PERMISSION_DENIED_STATUS.text):
-        return status.error(statuses.PERMISSION_DENIED_STATUS, write=False)
+        return error_mapping.error(statuses.PERMISSION_DENIED_STATUS, write=False)
     return Unavailable(f"the server cancelled the replay: {reply.cancel_reason}")

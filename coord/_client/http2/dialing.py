@@ -20,15 +20,15 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from coord._client.address import Endpoint
-from coord._client.http2.exchange import Broken, C, Exchange, ProtocolError
+from coord._client.http2.exchange import C, Exchange, ProtocolError, TransportError
 from coord._client.tls import Tls, file_stamps, ssl_context
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, Mailbox
 from coord._system import local_sockets, sockets
-from coord._wire import status, statuses
+from coord._wire import error_mapping, statuses
+from coord._wire.error_mapping import NOT_ACCEPTED, NOT_TRUSTED
 from coord._wire.frames import call_headers
-from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED
 from coord._wire.statuses import Status
 
 CONNECT_SECONDS: Final = 2.0
@@ -120,7 +120,7 @@ class SecureExchange(Exchange[C]):
 
         Raises:
             ProtocolError: If the server does not use TLS and HTTP/2.
-            Broken: If a certificate was rejected.
+            TransportError: If a certificate was rejected.
         """
         self._from_server.write(data)
         try:
@@ -164,15 +164,17 @@ class SecureExchange(Exchange[C]):
         return b"".join(parts)
 
 
-def _explained(error: ssl.SSLError) -> Broken:
+def _explained(error: ssl.SSLError) -> TransportError:
     """Return an error with a hint for common misconfigurations."""
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = _ADVICE.get(error.verify_code, "the server needs a different certificate")
-        return Broken(Status(statuses.UNAUTHENTICATED, f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}"))
+        return TransportError(
+            Status(statuses.UNAUTHENTICATED, f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}")
+        )
     reason = error.reason or str(error)
     words = reason.replace("_", " ").lower()
     if any(each in reason for each in _CERTIFICATE_ALERTS):
-        return Broken(Status(statuses.UNAUTHENTICATED, f"{NOT_ACCEPTED}{words}; set coord.Tls(cert=…, key=…)"))
+        return TransportError(Status(statuses.UNAUTHENTICATED, f"{NOT_ACCEPTED}{words}; set coord.Tls(cert=…, key=…)"))
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         return ProtocolError("the server does not speak TLS; use http:// instead of https://")
     return ProtocolError(f"TLS failed: {words}")
@@ -351,28 +353,28 @@ def connect_deadline(until: float | None, patient: bool = False) -> float:
     return limit if until is None else min(limit, until)
 
 
-def status_of(error: OSError | Broken) -> Status:
+def status_of(error: OSError | TransportError) -> Status:
     """Return the status that describes a failed connection.
 
     Raises:
         OSError: `error`, if it has no errno, which means that a signal handler raised it.
     """
-    if isinstance(error, Broken):
+    if isinstance(error, TransportError):
         return error.status
     if error.errno is None:
         raise error
     return Status(statuses.UNAVAILABLE, sockets.describe(error))
 
 
-def not_connected(error: OSError | Broken, until: float | None, silent: str = _SILENT_SERVER) -> Broken:
+def not_connected(error: OSError | TransportError, until: float | None, silent: str = _SILENT_SERVER) -> TransportError:
     """Return the error for a call with deadline `until` that could not be sent."""
     why = status_of(error)
     timed_out = why.code == statuses.DEADLINE_EXCEEDED
     if (timed_out or isinstance(error, TimeoutError)) and until is not None and now() >= until:
-        why = status.CONNECT_TIMED_OUT
-    elif why.code != statuses.UNAUTHENTICATED and status.row(why).reached:
-        why = status.unreached(silent if timed_out else why.text)
-    return Broken(why, sent=False)
+        why = error_mapping.CONNECT_TIMED_OUT
+    elif why.code != statuses.UNAUTHENTICATED and error_mapping.lookup(why).reached:
+        why = error_mapping.unreached(silent if timed_out else why.text)
+    return TransportError(why, sent=False)
 
 
 def not_made(error: OSError) -> OSError:

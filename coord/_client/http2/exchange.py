@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from urllib.parse import unquote
 
-from coord._wire import frames, status, statuses
+from coord._wire import error_mapping, frames, statuses
 from coord._wire.frames import DATA, END_STREAM, FRAME_BYTES, HEAD, HEADERS, PAYLOAD_MAX, PREFIX, PREFIX_BYTES
 from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
 from coord._wire.statuses import Status
@@ -62,7 +62,7 @@ _CODE_OF_RESET: Final = {
 }
 
 
-class Broken(Exception):
+class TransportError(Exception):
     """A call got no response message. Distinct from `OSError`, which a signal handler may raise.
 
     Attributes:
@@ -76,7 +76,7 @@ class Broken(Exception):
         super().__init__(self.status.text)
 
 
-class ProtocolError(Broken):
+class ProtocolError(TransportError):
     """The peer violated HTTP/2 or speaks a different protocol."""
 
 
@@ -221,7 +221,7 @@ class Exchange(Generic[C]):
         `message` is the first request; only an open-ended stream can begin without one.
         """
         if self.exhausted:
-            call.answer = status.NOT_TAKEN
+            call.answer = error_mapping.NOT_TAKEN
             call.answered()
             return b""
         if len(self.calls) < self._max_streams:
@@ -430,7 +430,7 @@ class Exchange(Generic[C]):
                 self.exhausted = True
                 last = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
                 for refused in [each for each in self.waiting if each.stream_id > last or not each.stream_id]:
-                    self._end(refused, status.NOT_TAKEN)
+                    self._end(refused, error_mapping.NOT_TAKEN)
         except struct.error as error:
             raise ProtocolError(f"a frame of type {kind} has an invalid size: {len(payload)} bytes") from error
 
@@ -454,7 +454,7 @@ class Exchange(Generic[C]):
 
 def _reset_status(code: int) -> Status:
     if code == frames.REFUSED_STREAM:
-        return status.NOT_TAKEN
+        return error_mapping.NOT_TAKEN
     return Status(_CODE_OF_RESET.get(code, statuses.INTERNAL), f"Received RST_STREAM with error code {code}")
 
 

@@ -17,14 +17,14 @@ from typing import Any, Final
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
 from coord._client.http2.dialing import DEAD_SERVER, GREETING_SECONDS, SILENT, TIMED_OUT, Metadata, PoolBase
-from coord._client.http2.exchange import Broken, Exchange, StreamCall, UnaryCall
+from coord._client.http2.exchange import Exchange, StreamCall, TransportError, UnaryCall
 from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
 from coord._system import event_loops, local_sockets
 from coord._system.sockets import SEND_FLAGS, hangup_check
-from coord._wire import status
+from coord._wire import error_mapping
 from coord._wire.statuses import Status
 from coord.errors import ClosedError
 
@@ -98,7 +98,7 @@ class AsyncPool(PoolBase):
         finally:
             stream.cancel()
         if answer is None:
-            raise Broken(TIMED_OUT)
+            raise TransportError(TIMED_OUT)
         return answer
 
     async def stream(
@@ -145,15 +145,15 @@ class AsyncPool(PoolBase):
         while leave is not None and not connecting.done() and (until is None or now() + GREETING_SECONDS < until):
             await asyncio.wait([connecting], timeout=GREETING_SECONDS)
             if not connecting.done() and await leave():
-                raise dialing.not_connected(Broken(SILENT), until)
+                raise dialing.not_connected(TransportError(SILENT), until)
         if not connecting.done():
             await asyncio.wait([connecting], timeout=None if until is None else max(0.0, until - now()))
         if self.closed:
             raise ClosedError("the client was closed during the call")
         if not connecting.done():
-            raise Broken(status.CONNECT_TIMED_OUT, sent=False)
+            raise TransportError(error_mapping.CONNECT_TIMED_OUT, sent=False)
         error = connecting.exception()
-        if isinstance(error, OSError | Broken):
+        if isinstance(error, OSError | TransportError):
             raise dialing.not_connected(error, None) from error  # a fresh exception for each caller
         return connecting.result()
 
@@ -168,40 +168,40 @@ class AsyncPool(PoolBase):
     async def _new_connection(self) -> SharedConnection:
         self._loop = asyncio.get_running_loop()
         exchange, box = self.new_exchange(), AsyncMailbox()
-        while (places := self.address.look(box)) is None:
+        while (socket_addresses := self.address.look(box)) is None:
             await box.wait()
         until = dialing.connect_deadline(None, self.patient)
-        connected = await _dial(places, dialing.connect_deadline(None))
+        connected = await _dial(socket_addresses, dialing.connect_deadline(None))
         made = SharedConnection(
             self._loop, connected, exchange, self._open, self.headers(dialing.HEALTH_CHECK, None, ())
         )
         try:
             await asyncio.wait([made.established], timeout=until - now())
             if not made.is_open:
-                raise Broken(made.failure or "the server accepts no more requests")
+                raise TransportError(made.failure or "the server accepts no more requests")
             if not exchange.established:
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
         except BaseException:
             made.close("the connection is no longer needed")
             raise
         return made
 
 
-async def _dial(places: list[dialing.SocketAddress], until: float) -> socket.socket:
+async def _dial(socket_addresses: list[dialing.SocketAddress], until: float) -> socket.socket:
     """Connect to the first address that accepts. The remaining time is split among the addresses."""
-    family, place = places[0]
+    family, socket_address = socket_addresses[0]
     made = dialing.new_socket(family)
     try:
         made.setblocking(False)
-        async with asyncio.timeout((until - now()) / len(places)):
-            await local_sockets.connect(made, place)
+        async with asyncio.timeout((until - now()) / len(socket_addresses)):
+            await local_sockets.connect(made, socket_address)
     except BaseException as error:
         made.close()
         if not isinstance(error, OSError):
             raise
-        if len(places) == 1:
+        if len(socket_addresses) == 1:
             raise dialing.not_made(error) from None
-        return await _dial(places[1:], until)
+        return await _dial(socket_addresses[1:], until)
     return made
 
 
@@ -258,10 +258,10 @@ class SharedConnection:
         """Start a call or stream.
 
         Raises:
-            Broken: If the connection was closed after it was chosen.
+            TransportError: If the connection was closed after it was chosen.
         """
         if self.failure or self._retired:
-            raise Broken(status.unreached("the connection was closed"), sent=False)
+            raise TransportError(error_mapping.unreached("the connection was closed"), sent=False)
         self.write(self.exchange.start(call, headers, message))
         if self._keepalive is None:
             self._heard, self._pinged = self.loop.time(), False
@@ -315,12 +315,12 @@ class SharedConnection:
         try:
             data = self._socket.recv(dialing.RECEIVE_BYTES)
             if not data:
-                raise Broken(self.exchange.closed)
+                raise TransportError(self.exchange.closed)
             self._heard, self._heard_at, self._pinged = self.loop.time(), now(), False
             self.write(self.exchange.receive(data))
         except BlockingIOError:
             return
-        except (OSError, Broken) as error:
+        except (OSError, TransportError) as error:
             self.close(dialing.status_of(error))
         if self.exchange.established and not self.established.done():
             self.established.set_result(None)
@@ -399,7 +399,7 @@ class AsyncRawStream(StreamCall):
             self._connection.write(self._connection.exchange.consumed(self))
             return message
         if self.answer is None and self._failure is not None:
-            raise Broken(self._failure)
+            raise TransportError(self._failure)
         return self.answer
 
     def silent_at(self, quiet: float, patience: float) -> float:
@@ -451,7 +451,7 @@ class AsyncOpenCall(UnaryCall):
                 if self._timer is not None:
                     self._timer.cancel()
         if self.answer is None and self._failure is not None:
-            raise Broken(self._failure, sent=self.sent)
+            raise TransportError(self._failure, sent=self.sent)
         return self.answer
 
     def silent_at(self, quiet: float, patience: float) -> float:

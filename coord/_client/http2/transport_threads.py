@@ -27,7 +27,7 @@ from coord._client.http2.dialing import (
     PoolBase,
     status_of,
 )
-from coord._client.http2.exchange import Broken, Exchange, StreamCall, UnaryCall
+from coord._client.http2.exchange import Exchange, StreamCall, TransportError, UnaryCall
 from coord._client.http2.waker import Waker as Waker  # generated code imports it from here
 from coord._client.http2.waker import check_poll
 from coord._client.tls import Tls
@@ -70,7 +70,7 @@ class Pool(PoolBase):
             metadata: Additional request headers.
 
         Raises:
-            Broken: If no response arrived.
+            TransportError: If no response arrived.
             ClosedError: If the pool was closed and nothing was sent.
         """
         connection = self._take() or self._connect(until)
@@ -92,7 +92,7 @@ class Pool(PoolBase):
         """Open a connection unless there is an idle one. Return whether it is new.
 
         Raises:
-            Broken: If the server does not respond.
+            TransportError: If the server does not respond.
             ClosedError: If the pool was closed.
         """
         idle = self._take()
@@ -105,7 +105,7 @@ class Pool(PoolBase):
         ``etcd grpc-proxy`` ignores a lease renewal if the stream is closed right after it.
 
         Raises:
-            Broken: If no response arrived.
+            TransportError: If no response arrived.
             ClosedError: If the pool was closed and nothing was sent.
         """
         while self._idle_streams:
@@ -116,7 +116,7 @@ class Pool(PoolBase):
             if known == metadata and now() - used < IDLE_SECONDS:
                 try:
                     answer = self._ask(stream, message, until, metadata)
-                except Broken as broken:
+                except TransportError as broken:
                     if broken.status is TIMED_OUT:
                         raise
                 else:
@@ -132,7 +132,7 @@ class Pool(PoolBase):
         if answer is None:
             stream.cancel()  # a late response would be mistaken for the next request's
             self.drop_idle()
-            raise Broken(TIMED_OUT)
+            raise TransportError(TIMED_OUT)
         if isinstance(answer, bytes):
             self._idle_streams.append((now(), metadata, stream))
             if self.closed:
@@ -161,7 +161,7 @@ class Pool(PoolBase):
             leave: See `Leave`.
 
         Raises:
-            Broken: If connecting fails.
+            TransportError: If connecting fails.
             ClosedError: If the pool was closed.
         """
         connection = self._take() or self._connect(until, leave)
@@ -208,7 +208,7 @@ class Pool(PoolBase):
             connection.open(self.address, until, self.patient, leave)
         except BaseException as error:
             connection.close()
-            if isinstance(error, OSError | Broken):
+            if isinstance(error, OSError | TransportError):
                 raise dialing.not_connected(error, until) from error
             raise
         return connection
@@ -269,17 +269,17 @@ class PooledConnection:
         """Connect, and wait for the server's settings.
 
         Raises:
-            Broken, OSError: If connecting did not succeed by the deadline, or within the limit of
+            TransportError, OSError: If connecting did not succeed by the deadline, or within the limit of
                 `dialing.connect_deadline` after the name lookup.
         """
-        while (places := address.look(self._mailbox)) is None:
+        while (socket_addresses := address.look(self._mailbox)) is None:
             if not self._mailbox.wait(None if until is None else until - now()):
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
             self._check_aborted()
         limit = dialing.connect_deadline(until, patient)
         dial_limit = dialing.connect_deadline(until)
-        if leave is None or not self._dial_promptly(places, dial_limit, leave):
-            self._dial(places, dial_limit)
+        if leave is None or not self._dial_promptly(socket_addresses, dial_limit, leave):
+            self._dial(socket_addresses, dial_limit)
         self.readable.register(self._socket, READABLE)
         self.send(self.exchange.preface(), limit)
         while not self.exchange.established:
@@ -287,34 +287,34 @@ class PooledConnection:
                 if self.readable.poll(1000 * GREETING_SECONDS):
                     break
                 if leave():
-                    raise Broken(SILENT)
+                    raise TransportError(SILENT)
             self.send(self.exchange.receive(self.receive(limit)), limit)
         if self.exchange.exhausted:
-            raise Broken("the server accepts no more requests")
+            raise TransportError("the server accepts no more requests")
         self.used = now()
 
-    def _dial_promptly(self, places: list[dialing.SocketAddress], until: float, leave: Leave) -> bool:
+    def _dial_promptly(self, socket_addresses: list[dialing.SocketAddress], until: float, leave: Leave) -> bool:
         """Like `_dial`, in two short tries, because a machine that has disappeared does not refuse connections."""
         for _ in range(2):
             if now() + GREETING_SECONDS >= until:
                 break
             try:
-                self._dial(places, now() + GREETING_SECONDS)
+                self._dial(socket_addresses, now() + GREETING_SECONDS)
                 return True
             except TimeoutError as error:
                 if error.errno is None or leave():  # without an errno, it is from a signal handler
                     raise
         return False
 
-    def _dial(self, places: list[dialing.SocketAddress], until: float) -> None:
+    def _dial(self, socket_addresses: list[dialing.SocketAddress], until: float) -> None:
         """Connect to the first address that accepts. The remaining time is split among the addresses."""
-        for left in range(len(places), 0, -1):
-            family, place = places[-left]
+        for left in range(len(socket_addresses), 0, -1):
+            family, socket_address = socket_addresses[-left]
             made = self._socket = dialing.new_socket(family)
             try:
                 self._check_aborted()
                 made.settimeout(max((until - now()) / left, _SHORTEST_TIMEOUT))
-                made.connect(place)
+                made.connect(socket_address)
                 made.setblocking(False)
                 return
             except OSError as error:
@@ -336,7 +336,7 @@ class PooledConnection:
         """Return the response message, the status that the server sent instead, or None if `pause_at` passes first.
 
         Raises:
-            Broken: If no response arrived by `until`.
+            TransportError: If no response arrived by `until`.
         """
         exchange, call = self.exchange, self._call
         pauses = pause_at is not None and (until is None or pause_at < until)
@@ -351,13 +351,13 @@ class PooledConnection:
                 if outgoing:
                     self.send(outgoing, until)
                 if until is not None and call.answer is None and now() >= until:
-                    raise Broken(TIMED_OUT)
-        except (OSError, Broken) as error:
+                    raise TransportError(TIMED_OUT)
+        except (OSError, TransportError) as error:
             why = status_of(error)
             if call.answer is None:
                 if pauses and why is TIMED_OUT and (until is None or now() < until):
                     return None
-                raise Broken(why, sent=self._sent) from error
+                raise TransportError(why, sent=self._sent) from error
         else:
             self.exhausted = exchange.exhausted
         self.used = now()
@@ -369,7 +369,7 @@ class PooledConnection:
         def send() -> None:
             try:
                 self.send(self.exchange.start(UnaryCall(), self._check_headers, b""), until)
-            except (OSError, Broken) as error:
+            except (OSError, TransportError) as error:
                 status_of(error)  # raises a signal handler's exception; the next read reports any other
 
         return self._silence.silent_at(self.heard, quiet, patience, send)
@@ -381,7 +381,7 @@ class PooledConnection:
                 if not self.readable.poll(0):
                     return not self.exchange.exhausted
                 self.send(self.exchange.receive(self.receive(None)), now())
-        except (OSError, Broken) as error:
+        except (OSError, TransportError) as error:
             status_of(error)  # raises a signal handler's exception
         return False
 
@@ -389,11 +389,11 @@ class PooledConnection:
         """Send all of `data`.
 
         Raises:
-            Broken, OSError: If the connection was closed, or the data could not be sent in time.
+            TransportError, OSError: If the connection was closed, or the data could not be sent in time.
         """
         while data:
             if self._generation != fork.generation():
-                raise Broken(_FORKED)
+                raise TransportError(_FORKED)
             try:
                 data = data[self._socket.send(data, SEND_FLAGS) :]
             except BlockingIOError:
@@ -405,33 +405,33 @@ class PooledConnection:
         began = instant = now()
         while not writable.poll(1000 * next_sleep(None if until is None else until - instant)):
             if until is not None and instant >= until:
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
             if instant - began >= dialing.KEEPALIVE_SECONDS + dialing.KEEPALIVE_TIMEOUT_SECONDS:
-                raise Broken(DEAD_SERVER)
+                raise TransportError(DEAD_SERVER)
             instant = now()
 
     def receive(self, until: float | None) -> bytes:
         """Wait for data and return it.
 
         Raises:
-            Broken, OSError: If the connection was closed, or no data arrived in time.
+            TransportError, OSError: If the connection was closed, or no data arrived in time.
         """
         instant = now()
         # Read the clock before each poll, so that a suspended process still sees data that has since arrived.
         while not self.readable.poll(1000 * next_sleep(None if until is None else until - instant)):
             if until is not None and instant >= until:
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
             self._keep_alive(instant)
             instant = now()
         if self._generation != fork.generation():
-            raise Broken(_FORKED)
+            raise TransportError(_FORKED)
         try:
             data = self._socket.recv(dialing.RECEIVE_BYTES)
         except BlockingIOError:  # Only the stream's waker is readable, so the server may still be unresponsive.
             self._keep_alive(instant)
             raise
         if not data:
-            raise Broken(self.exchange.closed)
+            raise TransportError(self.exchange.closed)
         self.heard = now()
         return data
 
@@ -439,17 +439,19 @@ class PooledConnection:
         """Send a PING after a long idle period.
 
         Raises:
-            Broken, OSError: If the server did not acknowledge the previous PING.
+            TransportError, OSError: If the server did not acknowledge the previous PING.
         """
         if self._pinged > self.heard:
             if instant - self._pinged >= dialing.KEEPALIVE_TIMEOUT_SECONDS:
-                raise Broken(DEAD_SERVER)
+                raise TransportError(DEAD_SERVER)
         elif instant - self.heard >= dialing.KEEPALIVE_SECONDS:
             self._pinged = instant
             try:
                 self.send(self.exchange.ping(), instant + dialing.KEEPALIVE_TIMEOUT_SECONDS)
-            except Broken as error:  # not a mere timeout: the frame was partially sent, so the connection is unusable
-                raise Broken(DEAD_SERVER) from error
+            except (
+                TransportError
+            ) as error:  # not a mere timeout: the frame was partially sent, so the connection is unusable
+                raise TransportError(DEAD_SERVER) from error
 
     def abort(self) -> None:
         """Abort the current operation. Safe to call from any thread."""
@@ -471,7 +473,7 @@ class PooledConnection:
 
     def _check_aborted(self) -> None:
         if self._aborted:
-            raise Broken("the client was closed")
+            raise TransportError("the client was closed")
 
 
 class OpenCall:
@@ -486,7 +488,7 @@ class OpenCall:
         """Return the result, or None if `pause_at` passes first.
 
         Raises:
-            Broken: If no response arrived by the call's deadline.
+            TransportError: If no response arrived by the call's deadline.
         """
         return self._connection.wait(self._until, pause_at)
 
@@ -517,7 +519,7 @@ class RawStream:
         """Send another request.
 
         Raises:
-            Broken: If the connection was closed.
+            TransportError: If the connection was closed.
         """
         self._send(self.connection.exchange.send(self._stream, message))
 
@@ -527,7 +529,7 @@ class RawStream:
         Returns None if `until` passes or the waker is posted first.
 
         Raises:
-            Broken: If the connection was closed.
+            TransportError: If the connection was closed.
         """
         stream, connection = self._stream, self.connection
         try:
@@ -539,11 +541,11 @@ class RawStream:
             if self._waker is not None:
                 self._waker.clear()
             return None
-        except (OSError, Broken) as error:
-            if isinstance(error, Broken) and error.status is TIMED_OUT:
+        except (OSError, TransportError) as error:
+            if isinstance(error, TransportError) and error.status is TIMED_OUT:
                 return None
             self.cancel()
-            raise Broken(status_of(error)) from error
+            raise TransportError(status_of(error)) from error
         message = stream.messages.popleft()
         self._send(connection.exchange.consumed(stream))
         return message
@@ -559,6 +561,6 @@ class RawStream:
     def _send(self, data: bytes) -> None:
         try:
             self.connection.send(data, None)
-        except (OSError, Broken) as error:
+        except (OSError, TransportError) as error:
             self.cancel()
-            raise Broken(status_of(error)) from error
+            raise TransportError(status_of(error)) from error

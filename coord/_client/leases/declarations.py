@@ -3,7 +3,7 @@
 Registrations, group members and configuration recover from a lost lease in this way. Locks and leadership never do.
 
 `Declaration` is the I/O-free state machine for one key. It compares the desired value with the last known stored value
-and issues one request at a time: puts, an optional final put (the "farewell"), and the deletion. A put whose response
+and issues one request at a time: puts, an optional final put, and the deletion. A put whose response
 was lost may arrive late and overwrite a newer value, so the latest value is written again once that is no longer
 possible.
 """
@@ -74,7 +74,7 @@ class Declaration:
         session: The session whose lease the key is or will be attached to.
         revision: Upper bound on the revisions of our acknowledged puts.
         last_error: The error of the last request, reported if a caller times out.
-        shutdown_farewell: The final value to write if the key is still kept when the keeper is closed.
+        shutdown_final_value: The final value to write if the key is still kept when the keeper is closed.
     """
 
     def __init__(
@@ -103,12 +103,12 @@ class Declaration:
         self._late_until = -math.inf  # until then, a put that got no response may still reach the server
         self.revision = 0
         self._withdrawals: list[bytes | None] = []  # the final value of each call to `withdraw`; the first one counts
-        self._farewell_settled = False
+        self._final_value_settled = False
         self._successor: Declaration | None = None  # redeclares the same key and waits for this one
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
         self._ended_with: CoordError | None = None
         self.last_error: CoordError | None = None
-        self.shutdown_farewell: bytes | None = None
+        self.shutdown_final_value: bytes | None = None
         self._missing_logged = False
         self._listeners = Listeners()
         self._backoff = Backoff(first=0.1, limit=2.0)
@@ -165,16 +165,16 @@ class Declaration:
         self._next_request = self._last_put + self._pace
         self._context.wake()
 
-    def withdraw(self, farewell: bytes | None = None) -> None:
+    def withdraw(self, final_value: bytes | None = None) -> None:
         """Delete the key. The keeper retries until the deletion is acknowledged, then sets `stage` to ENDED.
 
-        If given, `farewell` is first written as the final value, unless the lease is gone. This lets watchers
+        If given, `final_value` is first written as the final value, unless the lease is gone. This lets watchers
         distinguish a deliberate removal from an expired lease.
         """
         if self.stage is not Stage.KEPT:
             return
         try:
-            self._withdrawals.append(farewell)
+            self._withdrawals.append(final_value)
             self._next_request = -math.inf
             # Order matters: if done earlier, an interrupt would keep the keeper from noticing that the owner was
             # collected. If done later, the weakref callback could swallow a signal handler's exception.
@@ -188,9 +188,9 @@ class Declaration:
     # --- for the keeper, in its thread
 
     @property
-    def _farewell(self) -> bytes | None:
+    def _final_value(self) -> bytes | None:
         """The final value, if it has yet to be written."""
-        return self._withdrawals[0] if self._withdrawals and not self._farewell_settled else None
+        return self._withdrawals[0] if self._withdrawals and not self._final_value_settled else None
 
     @property
     def abandoned(self) -> bool:
@@ -199,9 +199,9 @@ class Declaration:
         return self.stage is Stage.KEPT and owner is not None and owner() is None
 
     @property
-    def farewell_pending(self) -> bool:
+    def final_value_pending(self) -> bool:
         """Whether the key was withdrawn and its final value has yet to be written."""
-        if self.stage is not Stage.WITHDRAWN or self._farewell is None or self.session is None:
+        if self.stage is not Stage.WITHDRAWN or self._final_value is None or self.session is None:
             return False
         return self.session.state is not LeaseState.LOST
 
@@ -285,9 +285,9 @@ class Declaration:
             version = self._version
             txn = Txn(then=(Put(self.key, version.value, session.lease),))
             handle = partial(self._put_done, version, session)
-        elif self._farewell is not None:
-            txn = Txn(ours, then=(Put(self.key, self._farewell, session.lease),), otherwise=(Get(self.key),))
-            handle = self._farewell_done
+        elif self._final_value is not None:
+            txn = Txn(ours, then=(Put(self.key, self._final_value, session.lease),), otherwise=(Get(self.key),))
+            handle = self._final_value_done
         else:
             txn = Txn(ours, then=(Delete(self.key),), otherwise=(Get(self.key),))
             handle = self._deletion_done
@@ -352,7 +352,7 @@ class Declaration:
             self._context.log(partial(logger.warning, "the key %r is missing from the store: %s", self.key, error))
         self._notify()
 
-    def _farewell_done(self, _request: Commit, result: object, error: CoordError | None, now: float) -> None:
+    def _final_value_done(self, _request: Commit, result: object, error: CoordError | None, now: float) -> None:
         """Delete the key only after the final value has been stored or has become impossible to store.
 
         Otherwise a member that left cleanly would appear to have crashed. A late final put is harmless: its transaction
@@ -363,7 +363,7 @@ class Declaration:
             return
         if isinstance(result, TxnResult) and result.succeeded:
             self.revision = max(self.revision, result.header.revision)
-        self._farewell_settled = True
+        self._final_value_settled = True
         self._adopt_late_put(result)
 
     def _deletion_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
@@ -383,7 +383,7 @@ class Declaration:
         if found is None or self.session is None or found.lease != self.session.lease:
             return False
         self.revision = max(self.revision, found.mod_revision)
-        self._farewell_settled = found.value == self._withdrawals[0]  # otherwise the put overwrote the final value
+        self._final_value_settled = found.value == self._withdrawals[0]  # otherwise the put overwrote the final value
         return True
 
     def _notify(self) -> None:

@@ -87,7 +87,7 @@ class Keeper:
         self.bound = True
         self._next_retirement = -math.inf
         self._close_deadline = math.inf  # shutdown deadline; infinity while open
-        self._farewell_deadline = math.inf  # shutdown waits until then for the final values of declared keys
+        self._final_value_deadline = math.inf  # shutdown waits until then for the final values of declared keys
 
     def __repr__(self) -> str:
         return (
@@ -260,7 +260,7 @@ class Keeper:
         earliest = min((each.wake_at for each in self._sessions), default=math.inf)
         earliest = min(earliest, self._close_deadline)
         if self._declarations:
-            earliest = min(earliest, self._farewell_deadline)
+            earliest = min(earliest, self._final_value_deadline)
         if self._close_deadline == math.inf:
             earliest = min(earliest, self.ledger.wake_at, self.key_checker.wake_at(self._sessions))
         if len(self._sessions) > IDLE_SESSIONS:
@@ -282,10 +282,10 @@ class Keeper:
         self._close_deadline = deadline
         self._run_commands()
         now = self._context.clock()
-        self._farewell_deadline = now + (deadline - now) / 2
+        self._final_value_deadline = now + (deadline - now) / 2
         for declaration in tuple(self.declarations):
-            if declaration.shutdown_farewell is not None:
-                declaration.withdraw(declaration.shutdown_farewell)
+            if declaration.shutdown_final_value is not None:
+                declaration.withdraw(declaration.shutdown_final_value)
         self._end_unneeded_while_closing(now)
         self._remove_ended_sessions()
         self._run_callbacks()
@@ -310,7 +310,7 @@ class Keeper:
         if self._close_deadline == math.inf:
             return
         for declaration in self.declarations:
-            if now >= self._farewell_deadline or not declaration.farewell_pending:
+            if now >= self._final_value_deadline or not declaration.final_value_pending:
                 declaration.end(ClosedError("the client was closed"))
         self._remove_ended_declarations()
         needed = [each.session for each in self.declarations]

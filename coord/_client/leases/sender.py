@@ -15,7 +15,7 @@ from coord._client.calls import Call
 from coord._client.connection.history import History
 from coord._client.settings import Settings
 from coord._core import clock
-from coord._wire import methods, status
+from coord._wire import error_mapping, methods
 from coord._wire.statuses import Status
 from coord.errors import CallTimeout, CoordError, RequestError, Unavailable
 
@@ -103,7 +103,7 @@ class RequestSender:
             result = self._call(call, deadline, slow_at)
         except CoordError as error:
             done(None, error)
-            if isinstance(error, RequestError) and not status.row(Status(error.code, error.text)).reached:
+            if isinstance(error, RequestError) and not error_mapping.lookup(Status(error.code, error.text)).reached:
                 try:
                     self._connection.revive(clock.now() + REVIVE_SECONDS)
                 except CoordError as failure:

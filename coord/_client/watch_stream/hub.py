@@ -113,7 +113,7 @@ class _Hub(ABC):
         """Seconds since the server last responded."""
         return max(0.0, clock.now() - self._machine.heard_at)
 
-    def trouble(self) -> CoordError | None:
+    def last_error(self) -> CoordError | None:
         """Why the stream is not open."""
         return self._machine.last_error
 

@@ -28,7 +28,7 @@ from coord._client.watch_stream.inbox import Inbox
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import EventKind, TxnResult, WatchBatch, WatchEvent
-from coord._wire import rpc_pb2, status, statuses
+from coord._wire import error_mapping, rpc_pb2, statuses
 from coord._wire.statuses import Status
 from coord._wire.watch import WatchSpec, create_request, read_events
 from coord.errors import (
@@ -337,11 +337,11 @@ class WatchMachine:
         # etcd reports a permission error in Go's gRPC error format: ``rpc error: code = X desc = <text>``.
         text = reply.cancel_reason.partition(" desc = ")[2] or reply.cancel_reason
         if reply.compact_revision or text == statuses.WATCH_COMPACTED:
-            error = status.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
+            error = error_mapping.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
         elif text == statuses.PERMISSION_DENIED_STATUS.text:
-            error = status.error(statuses.PERMISSION_DENIED_STATUS, write=False)
+            error = error_mapping.error(statuses.PERMISSION_DENIED_STATUS, write=False)
         elif text:
-            error = status.error(Status(statuses.UNKNOWN, text), write=False)
+            error = error_mapping.error(Status(statuses.UNKNOWN, text), write=False)
         else:
             error = Unavailable("the server cancelled a watcher without a reason")
         if isinstance(error, Unavailable) or (isinstance(error, AuthenticationFailed) and self._may_log_in()):

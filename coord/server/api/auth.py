@@ -23,7 +23,7 @@ from coord.server.runtime.pending import Pending, after, pending_for
 from coord.server.state.auth import ROOT
 from coord.server.state.entry_pb2 import Login
 from coord.server.state.ranges import OPEN_END
-from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Reply, Row, Rule
+from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Reply, Route, Rule
 
 _log = logger(__name__)
 
@@ -46,18 +46,18 @@ class Authenticator:
         self._tokens = tokens
         self._certificates = certificates
 
-    def authorize(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
+    def authorize(self, ctx: Context, route: Route, request: Any) -> Pending[Any] | None:
         """Identify the caller and run the permission checks that do not depend on the request.
 
         Raises:
             Refused: If the token is not valid, or the caller lacks the permission.
         """
-        if row.rule is Rule.NONE:
+        if route.rule is Rule.NONE:
             return None
         barrier = self._login_barrier(ctx)
         if barrier is not None:
-            return barrier.map(lambda _: self._authorize(ctx, row))
-        self._authorize(ctx, row)
+            return barrier.map(lambda _: self._authorize(ctx, route))
+        self._authorize(ctx, route)
         return None
 
     def _login_barrier(self, ctx: Context) -> Pending[None] | None:
@@ -67,13 +67,13 @@ class Authenticator:
             return None
         return self._replica.read_barrier()
 
-    def _authorize(self, ctx: Context, row: Row) -> None:
-        if row.method.kind is Kind.BIDI:
+    def _authorize(self, ctx: Context, route: Route) -> None:
+        if route.method.kind is Kind.BIDI:
             return  # streams authorize each request separately
         ctx.identity = self.identify(ctx)
-        if row.rule is Rule.ADMIN:
+        if route.rule is Rule.ADMIN:
             self._store.check_admin(ctx.identity)
-        elif row.rule is not Rule.KEYS and not ctx.identity.user:
+        elif route.rule is not Rule.KEYS and not ctx.identity.user:
             raise Refused(statuses.USER_EMPTY)
 
     def identify(self, ctx: Context) -> Identity:
@@ -149,7 +149,7 @@ class AuthApi:
         self._tokens = tokens
         self._passwords = passwords
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
         return [
             self._command(methods.AUTH_ENABLE, "auth_enable"),
@@ -161,9 +161,9 @@ class AuthApi:
             self._command(methods.ROLE_DELETE, "role_delete"),
             self._command(methods.ROLE_GRANT_PERMISSION, "role_grant_permission"),
             self._command(methods.ROLE_REVOKE_PERMISSION, "role_revoke_permission"),
-            Row(methods.USER_ADD, self.user_add, Rule.ADMIN),
-            Row(methods.USER_CHANGE_PASSWORD, self.change_password, Rule.ADMIN),
-            Row(methods.AUTHENTICATE, self.authenticate),
+            Route(methods.USER_ADD, self.user_add, Rule.ADMIN),
+            Route(methods.USER_CHANGE_PASSWORD, self.change_password, Rule.ADMIN),
+            Route(methods.AUTHENTICATE, self.authenticate),
             # Any user may query the status and their own user and roles.
             self._query(methods.AUTH_STATUS, self._status, Rule.KEYS),
             self._query(methods.USER_GET, self._user, Rule.KEYS),
@@ -174,8 +174,10 @@ class AuthApi:
 
     # --- changes
 
-    def _command(self, method: Method, field: str) -> Row:
-        return Row(method, lambda ctx, request: self._replica.propose_for(ctx.identity, **{field: request}), Rule.ADMIN)
+    def _command(self, method: Method, field: str) -> Route:
+        return Route(
+            method, lambda ctx, request: self._replica.propose_for(ctx.identity, **{field: request}), Rule.ADMIN
+        )
 
     def user_add(self, ctx: Context, request: rpc_pb2.AuthUserAddRequest) -> Reply:
         """Add a user.
@@ -247,11 +249,11 @@ class AuthApi:
 
     # --- queries
 
-    def _query(self, method: Method, answer: Callable[[Context, Any], Any], rule: Rule) -> Row:
+    def _query(self, method: Method, answer: Callable[[Context, Any], Any], rule: Rule) -> Route:
         def handler(ctx: Context, request: Any) -> Reply:
             return after(self._replica.read_barrier(), lambda: answer(ctx, request))
 
-        return Row(method, handler, rule)
+        return Route(method, handler, rule)
 
     def _status(self, ctx: Context, request: rpc_pb2.AuthStatusRequest) -> rpc_pb2.AuthStatusResponse:
         store = self._store

@@ -13,13 +13,13 @@ from typing import Any, Final
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
 from coord.server.config.urls import parse_url
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.reconfiguration import Reconfiguration
 from coord.server.peers.identity import new_member_id
 from coord.server.peers.peer_pb2 import HashRequest
 from coord.server.peers.protocol import HASH, PROMOTE
 from coord.server.runtime.pending import Pending, after, pending_for
-from coord.server.transport.handler_table import Context, Reply, Row, Rule
+from coord.server.transport.handler_table import Context, Reply, Route, Rule
 
 _FUTURE: Final = 2**63 - 1
 _CATCH_UP_SECONDS: Final = 2.0
@@ -29,7 +29,7 @@ _RETRY_SECONDS: Final = 0.05
 class ClusterApi:
     """Implements the Cluster service."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: LocalMember) -> None:
         self._replica = member.replica
         self._state = member.state
         self._ask_leader = member.network.ask_leader
@@ -37,14 +37,14 @@ class ClusterApi:
         strict, learners = member.config.strict_reconfig_check, member.config.max_learners
         self._changes = Reconfiguration(member.replica, member.network, max_learners=learners, strict=strict)
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
         return [
-            Row(methods.MEMBER_LIST, self.member_list, Rule.USER),
-            Row(methods.MEMBER_ADD, self.member_add, Rule.ADMIN),
-            Row(methods.MEMBER_REMOVE, self.member_remove, Rule.ADMIN),
-            Row(methods.MEMBER_UPDATE, self.member_update, Rule.ADMIN),
-            Row(methods.MEMBER_PROMOTE, self.member_promote, Rule.ADMIN),
+            Route(methods.MEMBER_LIST, self.member_list, Rule.USER),
+            Route(methods.MEMBER_ADD, self.member_add, Rule.ADMIN),
+            Route(methods.MEMBER_REMOVE, self.member_remove, Rule.ADMIN),
+            Route(methods.MEMBER_UPDATE, self.member_update, Rule.ADMIN),
+            Route(methods.MEMBER_PROMOTE, self.member_promote, Rule.ADMIN),
         ]
 
     def member_list(self, ctx: Context, request: rpc_pb2.MemberListRequest) -> Reply:

@@ -19,7 +19,7 @@ from coord._wire.statuses import COMPACTED, UNKNOWN, Refused, Status
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.runtime.pending import Pending
-from coord.server.transport.handler_table import CallStream, Context, Identity, Reply, Row
+from coord.server.transport.handler_table import CallStream, Context, Identity, Reply, Route
 from coord.server.watch.hub import WatchHub
 
 _LEASE_SECONDS: Final = 60  # for callers without a lease
@@ -44,16 +44,16 @@ class ConcurrencyApi:
         self._leases = leases
         self._hub = hub
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of these services."""
         return [
-            self._row(methods.LOCK, self.lock),
-            self._row(methods.UNLOCK, self.unlock),
-            self._row(methods.CAMPAIGN, self.campaign),
-            self._row(methods.PROCLAIM, self.proclaim),
-            self._row(methods.LEADER, self.leader),
-            self._row(methods.RESIGN, self.resign),
-            Row(methods.OBSERVE, self.observe),
+            self._route(methods.LOCK, self.lock),
+            self._route(methods.UNLOCK, self.unlock),
+            self._route(methods.CAMPAIGN, self.campaign),
+            self._route(methods.PROCLAIM, self.proclaim),
+            self._route(methods.LEADER, self.leader),
+            self._route(methods.RESIGN, self.resign),
+            Route(methods.OBSERVE, self.observe),
         ]
 
     # --- Lock
@@ -163,8 +163,8 @@ class ConcurrencyApi:
 
     # --- Steps
 
-    def _row(self, method: Method, handle: Callable[[Context, Any], Awaitable[Any]]) -> Row:
-        """Return the handler table row for a method that may block for a long time.
+    def _route(self, method: Method, handle: Callable[[Context, Any], Awaitable[Any]]) -> Route:
+        """Return the route for a method that may block for a long time.
 
         It is served as a single-response stream, which looks the same to the client. Streams are cancelled when their
         deadline expires, the client disconnects, or the server stops.
@@ -179,7 +179,7 @@ class ConcurrencyApi:
                 # In etcd, these services are clients of the other services and lose the status codes of their errors.
                 raise Refused(Status(UNKNOWN, refused.status.text)) from None
 
-        return Row(method._replace(kind=Kind.SERVER_STREAM), serve)
+        return Route(method._replace(kind=Kind.SERVER_STREAM), serve)
 
     async def _lease(self, ctx: Context, lease: int) -> int:
         if lease:

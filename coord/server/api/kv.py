@@ -23,7 +23,7 @@ from coord.server.state.auth import Caller
 from coord.server.state.ranges import Parts, check_streamable, is_large, stream_parts
 from coord.server.state.validation import check_delete, check_put, check_range, check_txn, readonly_ranges
 from coord.server.transport.grpc_calls import is_congested, per_connection
-from coord.server.transport.handler_table import CallStream, Context, Reply, Row, Rule
+from coord.server.transport.handler_table import CallStream, Context, Reply, Route, Rule
 
 T = TypeVar("T")
 
@@ -62,15 +62,15 @@ class KvApi:
         self._max_txn_ops = max_txn_ops
         self._scheduler = replica.scheduler
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
         return [
-            Row(methods.KV_RANGE, self.range, Rule.KEYS, served_by_learner=lambda request: request.serializable),
-            Row(methods.KV_RANGE_STREAM, self.range_stream, Rule.KEYS),
-            Row(methods.KV_PUT, self.put, Rule.KEYS),
-            Row(methods.KV_DELETE_RANGE, self.delete_range, Rule.KEYS),
-            Row(methods.KV_TXN, self.txn, Rule.KEYS),
-            Row(methods.KV_COMPACT, self.compact, Rule.ADMIN),
+            Route(methods.KV_RANGE, self.range, Rule.KEYS, served_by_learner=lambda request: request.serializable),
+            Route(methods.KV_RANGE_STREAM, self.range_stream, Rule.KEYS),
+            Route(methods.KV_PUT, self.put, Rule.KEYS),
+            Route(methods.KV_DELETE_RANGE, self.delete_range, Rule.KEYS),
+            Route(methods.KV_TXN, self.txn, Rule.KEYS),
+            Route(methods.KV_COMPACT, self.compact, Rule.ADMIN),
         ]
 
     def range(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Reply:

@@ -17,7 +17,7 @@ from coord.server.member.renewals import Renewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.protocol import LEASE_TIME_TO_LIVE
 from coord.server.runtime.pending import Pending, after, pending_for
-from coord.server.transport.handler_table import Context, Identity, Reply, Row, Rule
+from coord.server.transport.handler_table import Context, Identity, Reply, Route, Rule
 
 _POSITIVE = 2**63 - 1
 
@@ -49,14 +49,14 @@ class LeaseApi:
         self._lessor = replica.state.lessor
         self._renewals = Renewals(replica, ask_leader)
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
         return [
-            Row(methods.LEASE_GRANT, self.grant, Rule.USER),
-            Row(methods.LEASE_REVOKE, self.revoke, Rule.LEASE),
-            Row(methods.LEASE_KEEP_ALIVE, self.keep_alive, Rule.LEASE, batched=True),
-            Row(methods.LEASE_TIME_TO_LIVE, self.time_to_live, Rule.LEASE),
-            Row(methods.LEASE_LEASES, self.leases, Rule.LEASE),
+            Route(methods.LEASE_GRANT, self.grant, Rule.USER),
+            Route(methods.LEASE_REVOKE, self.revoke, Rule.LEASE),
+            Route(methods.LEASE_KEEP_ALIVE, self.keep_alive, Rule.LEASE, batched=True),
+            Route(methods.LEASE_TIME_TO_LIVE, self.time_to_live, Rule.LEASE),
+            Route(methods.LEASE_LEASES, self.leases, Rule.LEASE),
         ]
 
     def grant(self, ctx: Context, request: rpc_pb2.LeaseGrantRequest) -> Pending[Any]:

@@ -16,7 +16,7 @@ from coord._core.version import __version__
 from coord._wire import methods, rpc_pb2
 from coord._wire.extensions_pb2 import StatusExtension
 from coord._wire.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.full_disk import OUT_OF_SERVICE
 from coord.server.runtime.pending import pending_for
 from coord.server.runtime.workers import run_in_thread
@@ -24,7 +24,7 @@ from coord.server.snapshot.backup_file import tree_parts
 from coord.server.storage.bbolt import first_pages
 from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.grpc_calls import per_connection
-from coord.server.transport.handler_table import CallStream, Context, Reply, Row, Rule
+from coord.server.transport.handler_table import CallStream, Context, Reply, Route, Rule
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
 
 # A client may set an alarm with an unknown type.
@@ -36,7 +36,7 @@ _MINOR_VERSION: Final = re.compile(r"(\d+)\.(\d+)(\.\d+([-+].*)?)?")
 class MaintenanceApi:
     """Implements the Maintenance service."""
 
-    def __init__(self, member: Member, *, quota_bytes: int, expiry: CertificateExpiry) -> None:
+    def __init__(self, member: LocalMember, *, quota_bytes: int, expiry: CertificateExpiry) -> None:
         self._expiry = expiry
         self._member = member
         self._replica = replica = member.replica
@@ -45,17 +45,17 @@ class MaintenanceApi:
         self._backend = member.backend
         self._quota_bytes = quota_bytes
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
         return [
-            Row(methods.STATUS, self.status, Rule.USER, needs_leader=False, served_by_learner=lambda _: True),
-            Row(methods.HASH, self.hash, Rule.ADMIN, needs_leader=False),
-            Row(methods.HASH_KV, self.hash_kv, Rule.ADMIN, needs_leader=False),
-            Row(methods.SNAPSHOT, self.snapshot, Rule.ADMIN, needs_leader=False, served_by_learner=lambda _: True),
-            Row(methods.DEFRAGMENT, self.defragment, Rule.ADMIN, needs_leader=False),
-            Row(methods.DOWNGRADE, self.downgrade, Rule.ADMIN),
-            Row(methods.MOVE_LEADER, self.move_leader, Rule.ADMIN),
-            Row(methods.ALARM, self.alarm, Rule.USER),
+            Route(methods.STATUS, self.status, Rule.USER, needs_leader=False, served_by_learner=lambda _: True),
+            Route(methods.HASH, self.hash, Rule.ADMIN, needs_leader=False),
+            Route(methods.HASH_KV, self.hash_kv, Rule.ADMIN, needs_leader=False),
+            Route(methods.SNAPSHOT, self.snapshot, Rule.ADMIN, needs_leader=False, served_by_learner=lambda _: True),
+            Route(methods.DEFRAGMENT, self.defragment, Rule.ADMIN, needs_leader=False),
+            Route(methods.DOWNGRADE, self.downgrade, Rule.ADMIN),
+            Route(methods.MOVE_LEADER, self.move_leader, Rule.ADMIN),
+            Route(methods.ALARM, self.alarm, Rule.USER),
         ]
 
     def status(self, ctx: Context, request: rpc_pb2.StatusRequest) -> rpc_pb2.StatusResponse:

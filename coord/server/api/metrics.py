@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from coord._wire.methods import Kind
 from coord._wire.rpc_pb2 import AlarmType
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.runtime.metrics import Histogram, process_numbers
 from coord.server.snapshot.backup import Backups
 from coord.server.transport.handler_table import Table
@@ -32,7 +32,7 @@ _CODES = (
 
 
 def metrics_text(
-    member: Member,
+    member: LocalMember,
     table: Table,
     backups: Backups,
     expiry: Mapping[str, float],
@@ -65,7 +65,7 @@ def metrics_text(
     return "\n".join(lines) + "\n"
 
 
-def _server_numbers(member: Member) -> Iterator[tuple[str, str, float]]:
+def _server_numbers(member: LocalMember) -> Iterator[tuple[str, str, float]]:
     replica, state, metrics, backend = member.replica, member.state, member.metrics, member.backend
     watches = state.watch_hub.statistics()
     yield "etcd_server_has_leader", _GAUGE, bool(replica.leader)
@@ -92,7 +92,7 @@ def _server_numbers(member: Member) -> Iterator[tuple[str, str, float]]:
     yield "etcd_debugging_server_lease_expired_total", _COUNTER, metrics.leases_expired
 
 
-def _peers(member: Member) -> Iterator[str]:
+def _peers(member: LocalMember) -> Iterator[str]:
     own, metrics = member.identity.member_id, member.metrics
     others = {each.ID: f"{each.ID:x}" for each in member.state.members.list() if own != each.ID}
     active = (({"Local": f"{own:x}", "Remote": name}, member.network.connected(peer)) for peer, name in others.items())
@@ -118,13 +118,15 @@ def _calls(table: Table) -> Iterator[str]:
     started: list[Sample] = []
     handled: list[Sample] = []
     durations: list[tuple[Labels, Histogram]] = []
-    for row in table:
-        service, name = row.method.path[1:].split("/")
-        labels = {"grpc_method": name, "grpc_service": service, "grpc_type": _KINDS[row.method.kind]}
-        started.append((labels, row.metrics.started))
-        handled += [({"grpc_code": _CODES[code]} | labels, count) for code, count in sorted(row.metrics.codes.items())]
-        if row.metrics.seconds.count:
-            durations.append((labels, row.metrics.seconds))
+    for route in table:
+        service, name = route.method.path[1:].split("/")
+        labels = {"grpc_method": name, "grpc_service": service, "grpc_type": _KINDS[route.method.kind]}
+        started.append((labels, route.metrics.started))
+        handled += [
+            ({"grpc_code": _CODES[code]} | labels, count) for code, count in sorted(route.metrics.codes.items())
+        ]
+        if route.metrics.seconds.count:
+            durations.append((labels, route.metrics.seconds))
     yield from _histogram("grpc_server_handling_seconds", durations)
     yield from _family("grpc_server_started_total", _COUNTER, started)
     yield from _family("grpc_server_handled_total", _COUNTER, handled)

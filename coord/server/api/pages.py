@@ -15,7 +15,7 @@ from coord._wire import rpc_pb2
 from coord._wire.statuses import STOPPED, Refused
 from coord.server.api.maintenance import ALARM_NAMES
 from coord.server.api.metrics import metrics_text
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.full_disk import OUT_OF_SERVICE
 from coord.server.snapshot.backup import Backups
 from coord.server.transport.expiry import CertificateExpiry
@@ -34,7 +34,7 @@ class Pages:
     """The HTTP endpoints of one server."""
 
     def __init__(
-        self, member: Member, table: Table, backups: Backups, expiry: CertificateExpiry, started: asyncio.Event
+        self, member: LocalMember, table: Table, backups: Backups, expiry: CertificateExpiry, started: asyncio.Event
     ) -> None:
         self._backups = backups
         self._expiry = expiry

@@ -1,6 +1,6 @@
 """The RPCs that a member serves to the other members of its cluster.
 
-`PeerService` accepts connections for Raft messages and provides the handler table rows.
+`PeerService` accepts connections for Raft messages and provides the routes.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ from coord.server.peers.protocol import (
 from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import after, pending_for
 from coord.server.snapshot.send import SnapshotSender
-from coord.server.transport.handler_table import CallStream, Context, Reply, Row
-from coord.server.transport.http1 import Exchange
+from coord.server.transport.handler_table import CallStream, Context, Reply, Route
+from coord.server.transport.http1 import HttpExchange
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, not_found
 
@@ -94,21 +94,23 @@ class PeerService:
         self._identity = replica.identity
         self._logged: set[str] = set()  # reasons for which members were rejected
 
-    def rows(self) -> list[Row]:
-        """Return the handler table rows."""
+    def routes(self) -> list[Route]:
+        """Return the routes."""
         return [
-            Row(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
-            Row(STATE, self.state, needs_leader=False),
-            Row(MEMBERS, self.members, needs_leader=False),
-            Row(ADMIT, self.admit, needs_leader=False),
-            Row(HASH, self.hash, needs_leader=False),
-            Row(DISK_FULL, self.disk_full, needs_leader=False),
-            Row(PROMOTE, self.promote),
-            Row(LEASE_RENEW, self.lease_renew, needs_leader=False),
-            Row(LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
+            Route(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
+            Route(STATE, self.state, needs_leader=False),
+            Route(MEMBERS, self.members, needs_leader=False),
+            Route(ADMIT, self.admit, needs_leader=False),
+            Route(HASH, self.hash, needs_leader=False),
+            Route(DISK_FULL, self.disk_full, needs_leader=False),
+            Route(PROMOTE, self.promote),
+            Route(LEASE_RENEW, self.lease_renew, needs_leader=False),
+            Route(LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
         ]
 
-    async def accept(self, max_message_bytes: int, on_error: Callable[[Exception], None], exchange: Exchange) -> None:
+    async def accept(
+        self, max_message_bytes: int, on_error: Callable[[Exception], None], exchange: HttpExchange
+    ) -> None:
         """Receive Raft messages from another member until it disconnects. `on_error` is called on internal errors."""
         if exchange.path not in (URGENT_PATH, BULK_PATH) or exchange.header(b"upgrade") != UPGRADE:
             await not_found(exchange)

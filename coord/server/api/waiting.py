@@ -10,8 +10,8 @@ from coord.server.member.first_start import FirstStart
 from coord.server.peers.connections import UPGRADE
 from coord.server.peers.peer_pb2 import MembersResponse
 from coord.server.peers.protocol import MEMBERS, Introduction
-from coord.server.transport.handler_table import Row
-from coord.server.transport.http1 import Exchange
+from coord.server.transport.handler_table import Route
+from coord.server.transport.http1 import HttpExchange
 from coord.server.transport.web import PLAIN, Page, PageMaker, Query, not_found
 
 _TEXT = "text/plain; charset=utf-8"
@@ -33,12 +33,12 @@ def find_page(first_start: FirstStart, path: str) -> PageMaker:
     return page
 
 
-def peer_rows(first_start: FirstStart) -> list[Row]:
+def peer_routes(first_start: FirstStart) -> list[Route]:
     """Return the handlers of the peer port."""
-    return [Row(MEMBERS, lambda ctx, request: MembersResponse(newcomer=first_start.own), needs_leader=False)]
+    return [Route(MEMBERS, lambda ctx, request: MembersResponse(newcomer=first_start.own), needs_leader=False)]
 
 
-async def refuse_call(first_start: FirstStart, exchange: Exchange) -> None:
+async def refuse_call(first_start: FirstStart, exchange: HttpExchange) -> None:
     """Refuse a connection for Raft messages, which shows that a running cluster has a member at this address."""
     if exchange.header(b"upgrade") != UPGRADE:
         await not_found(exchange)

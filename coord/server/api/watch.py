@@ -20,7 +20,7 @@ from coord.server.member.replica import Replica
 from coord.server.runtime.scheduler import Scheduler
 from coord.server.runtime.timers import Periodic
 from coord.server.transport.grpc_calls import StreamCall, per_connection
-from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
+from coord.server.transport.handler_table import CallStream, Context, Identity, Route, Rule
 from coord.server.watch.stream import WatchQuota, WatchStream
 
 # Spreads the progress notifications of streams that were opened at the same time.
@@ -51,9 +51,9 @@ class WatchApi:
         self._unflushed: dict[_Session, None] = {}
         replica.before_responses.append(self._flush)
 
-    def rows(self) -> list[Row]:
+    def routes(self) -> list[Route]:
         """Return the handlers of this service."""
-        return [Row(methods.WATCH, self.watch, Rule.KEYS)]
+        return [Route(methods.WATCH, self.watch, Rule.KEYS)]
 
     async def watch(self, ctx: Context, stream: CallStream) -> None:
         """Serve one stream until the client disconnects, even if it has half-closed the stream.

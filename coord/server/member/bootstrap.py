@@ -21,7 +21,7 @@ from coord.server.peers.peer_pb2 import Newcomer
 from coord.server.raft.consensus import SnapshotMetadata
 from coord.server.runtime.logs import logger
 from coord.server.state.members import FOUNDING, conf_state_of
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 from coord.server.storage.data_dir import DataDir, make_directories
 from coord.server.storage.errors import StorageError
 from coord.server.storage.files import Files
@@ -88,7 +88,7 @@ def refuse_etcd_directory(config: ServerConfig) -> None:
         )
 
 
-def load_newcomer(config: ServerConfig, backend: Backend, random: Random) -> Newcomer:
+def load_newcomer(config: ServerConfig, backend: StorageBackend, random: Random) -> Newcomer:
     """Return the stored state of a directory without a log, completed from the configuration.
 
     Raises:
@@ -102,7 +102,7 @@ def load_newcomer(config: ServerConfig, backend: Backend, random: Random) -> New
     return describe(stored_newcomer(backend), config, random)
 
 
-def stored_newcomer(backend: Backend) -> Newcomer:
+def stored_newcomer(backend: StorageBackend) -> Newcomer:
     """Return what `store_newcomer` stored, or an empty message."""
     return Newcomer.FromString(backend.get(Bucket.META, NEWCOMER) or b"")
 

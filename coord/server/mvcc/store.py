@@ -32,7 +32,7 @@ from coord.server.mvcc.records import (
 )
 from coord.server.runtime.invariant import InvariantBroken, invariant
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 INITIAL_REVISION: Final = 1
 """The revision of an empty store."""
@@ -97,7 +97,7 @@ class Store:
         finished_compaction: The latest compact revision whose data has been fully removed from the index and backend.
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StorageBackend) -> None:
         self.index = KeyIndex()
         self.revision = INITIAL_REVISION
         self.compact_revision = NEVER_COMPACTED  # <= revision
@@ -264,9 +264,9 @@ class Store:
 
     def compact_key(self, key: bytes, revision: int, limit: int | None = None) -> bool:
         """Compact the index entry for `key`, removing at most `limit` revisions. Return True if more may remain."""
-        forgotten = self.index.compact(key, revision, limit)
-        self._pending_deletes.extend(forgotten)
-        return len(forgotten) == limit
+        removed = self.index.compact(key, revision, limit)
+        self._pending_deletes.extend(removed)
+        return len(removed) == limit
 
     @property
     def pending_deletes(self) -> int:

@@ -18,8 +18,8 @@ from typing import Final
 from coord._wire.statuses import RESOURCE_EXHAUSTED, Refused, Status
 from coord.server.config.urls import parse_url
 from coord.server.transport import addresses
-from coord.server.transport.certificates import CertificateError, Certificates
-from coord.server.transport.http1 import Exchange
+from coord.server.transport.certificates import CertificateFileError, Certificates
+from coord.server.transport.http1 import HttpExchange
 
 UPGRADE: Final = "coord-raft"
 
@@ -93,7 +93,7 @@ class OutgoingConnection:
         while True:
             try:
                 await self._connect_and_serve()
-            except (OSError, ValueError, CertificateError) as error:
+            except (OSError, ValueError, CertificateFileError) as error:
                 # Retry quickly after losing a connection: a refused connection then shows that the member's process has
                 # died.
                 worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
@@ -145,7 +145,7 @@ async def _read_response(reader: asyncio.StreamReader) -> None:
 class IncomingConnection:
     """Receives frames from one member and handles them directly in the read callback."""
 
-    def __init__(self, exchange: Exchange, max_frame_bytes: int, receive: Callable[[list[bytes]], None]) -> None:
+    def __init__(self, exchange: HttpExchange, max_frame_bytes: int, receive: Callable[[list[bytes]], None]) -> None:
         """`exchange` is an Upgrade request. `receive` is called with the payloads of all complete frames."""
         self._exchange = exchange
         self._max_frame_bytes = max_frame_bytes

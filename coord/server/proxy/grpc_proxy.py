@@ -26,7 +26,7 @@ from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import pending_for
 from coord.server.transport.certificates import Certificates
 from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import CallStream, Context, Row, Table
+from coord.server.transport.handler_table import CallStream, Context, Route, Table
 from coord.server.transport.health import Health
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.web import Access, Page, PageMaker, Query, web_handler
@@ -69,7 +69,7 @@ class GrpcProxy:
         self._watches = Watches(partial(self._open_stream, methods.WATCH))
         self._health = Health()
         # The members log slow calls. Here, every wait for a lock would count as slow.
-        self._table = Table([*map(self._row, METHODS.values()), *self._health.rows()], slow_seconds=math.inf)
+        self._table = Table([*map(self._route, METHODS.values()), *self._health.routes()], slow_seconds=math.inf)
         pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
         self._server = GrpcServer(
             self._table,
@@ -97,13 +97,13 @@ class GrpcProxy:
         self._table.end_streams(statuses.STOPPED)
         await self._server.stop(_STOP_GRACE_S)
 
-    def _row(self, method: Method) -> Row:
+    def _route(self, method: Method) -> Route:
         if method is methods.WATCH:
-            return Row(method, self._watch)
+            return Route(method, self._watch)
         if method.kind is Kind.UNARY:
             # Must be cancellable, or a client that stopped waiting for a lock would still acquire it.
-            return Row(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
-        return Row(method, partial(self._stream, method))
+            return Route(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
+        return Route(method, partial(self._stream, method))
 
     def _prefix(self, method: Method) -> bytes:
         return b"" if method.path.startswith(_WITHOUT_NAMESPACE) else self._namespace

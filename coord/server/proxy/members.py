@@ -73,7 +73,7 @@ def _with_via(metadata: Metadata) -> Metadata:
     return tuple(fields.items())
 
 
-class Member:
+class Upstream:
     """One member.
 
     Attributes:
@@ -163,9 +163,9 @@ class Members:
         self._given = urls
         self._own = own
         # Shuffled, so that proxies with the same flags prefer different members.
-        self._members = [Member(url, self._dialer) for url in random.sample(urls, len(urls))]
+        self._members = [Upstream(url, self._dialer) for url in random.sample(urls, len(urls))]
 
-    def __iter__(self) -> Iterator[Member]:
+    def __iter__(self) -> Iterator[Upstream]:
         return iter(self._members)
 
     @property
@@ -196,7 +196,7 @@ class Members:
         listed = {url for url in listed if not await self.is_proxy(url)}
         needs_tls = any(url.secure for url in self._given)
         wanted = {*self._given, *(url for url in listed if url.secure or not needs_tls)}
-        self._members += [Member(url, self._dialer) for url in wanted - {member.url for member in self}]
+        self._members += [Upstream(url, self._dialer) for url in wanted - {member.url for member in self}]
         for member in [member for member in self if member.url not in wanted]:
             self._members.remove(member)
             await member.close()
@@ -234,7 +234,7 @@ class Members:
             if not sender.cancel() and not sender.cancelled():
                 sender.result()
 
-    async def _choose(self, refusal: Status) -> Member:
+    async def _choose(self, refusal: Status) -> Upstream:
         """Stick to one member while it is healthy, so that serializable reads do not go back in time."""
         for _ in range(round(_TIMEOUT_S / _POLL_S)):
             self._members.sort(key=lambda member: (not member.connected, not member.healthy))

@@ -8,7 +8,7 @@ import socket
 from asyncio import StreamReader, StreamWriter
 
 from coord.server.config.urls import Url
-from coord.server.proxy.members import Member, Members
+from coord.server.proxy.members import Members, Upstream
 from coord.server.runtime.logs import logger
 from coord.server.transport import addresses, listeners
 
@@ -68,7 +68,7 @@ class TcpGateway:
         _log.warning("no member accepts connections")
 
 
-async def _forward(from_client: StreamReader, to_client: StreamWriter, member: Member) -> bool:
+async def _forward(from_client: StreamReader, to_client: StreamWriter, member: Upstream) -> bool:
     """Forward a connection until it closes. Return False if the member does not accept it."""
     url = member.url
     try:

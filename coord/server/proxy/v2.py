@@ -35,7 +35,7 @@ from coord.server.storage.files import RealFiles
 from coord.server.transport.certificates import Certificates
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Table
-from coord.server.transport.http1 import BodyTooLarge, Exchange
+from coord.server.transport.http1 import BodyTooLarge, HttpExchange
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, not_found
@@ -92,7 +92,7 @@ class Cluster:
 
     def __init__(self, config: ServerConfig, http: httpx2.AsyncHTTPTransport) -> None:
         self.endpoints: list[str] = []
-        self.relays: dict[Exchange, str] = {}
+        self.relays: dict[HttpExchange, str] = {}
         self._config = config
         self._http = http
         self._dialer = Dialer(Certificates(config.peer_security))
@@ -209,7 +209,7 @@ class Proxy:
         self._http = http
         self._access = Access.of(config)
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: HttpExchange) -> None:
         """Handle a request."""
         if await self._access.refuse(exchange):
             return
@@ -235,7 +235,7 @@ class Proxy:
             finally:
                 self._cluster.relays.pop(exchange, None)
 
-    async def _forward(self, exchange: Exchange, body: bytes) -> tuple[httpx2.Response, str]:
+    async def _forward(self, exchange: HttpExchange, body: bytes) -> tuple[httpx2.Response, str]:
         """Return the response of the first member that responds, and its endpoint."""
         config, endpoints, headers = self._config, self._cluster.endpoints, [*_forwarded(exchange.headers), _VIA]
         options = {
@@ -262,7 +262,7 @@ class Proxy:
         raise HttpError(502, f"httpproxy: unable to get response from {len(endpoints)} endpoint(s)")
 
 
-async def _relay(response: httpx2.Response, exchange: Exchange) -> None:
+async def _relay(response: httpx2.Response, exchange: HttpExchange) -> None:
     """Relay a response as it arrives. If it is interrupted, abort the response to the client too."""
     headers = [(name.decode(), value.decode("latin-1")) for name, value in _forwarded(response.headers.raw)]
     try:

@@ -25,7 +25,7 @@ from coord.server.proxy.tcp import TcpGateway
 from coord.server.run.process import notify_systemd
 from coord.server.runtime import logs
 from coord.server.transport import addresses
-from coord.server.transport.certificates import CertificateError, Certificates
+from coord.server.transport.certificates import CertificateFileError, Certificates
 
 _log = logs.logger(__name__)
 
@@ -185,7 +185,7 @@ def _refuse_common_name(path: str) -> None:
     try:
         from cryptography import x509
     except ImportError as error:
-        raise CertificateError("--cert requires the cryptography package, which is not installed") from error
+        raise CertificateFileError("--cert requires the cryptography package, which is not installed") from error
     subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
     if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
-        raise CertificateError(f"{path}: cert has non empty Common Name; every client could act as that user")
+        raise CertificateFileError(f"{path}: cert has non empty Common Name; every client could act as that user")

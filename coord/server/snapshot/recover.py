@@ -22,7 +22,7 @@ from coord.server.raft.consensus import NORMAL
 from coord.server.runtime.logs import logger
 from coord.server.snapshot.restore import create_restored
 from coord.server.state.machine import StateMachine
-from coord.server.storage.backend import Backend
+from coord.server.storage.backend import StorageBackend
 from coord.server.storage.data_dir import FORCED_NAME
 from coord.server.storage.files import RealFiles
 from coord.server.storage.wal.recovery import Recovered
@@ -80,7 +80,7 @@ def recover(config: ServerConfig, confirm: Callable[[Survivor], None], *, alone:
     return kept
 
 
-def _apply_log(backend: Backend, log: Recovered) -> None:
+def _apply_log(backend: StorageBackend, log: Recovered) -> None:
     """Apply the entries that the backend lacks. They are never flushed, so the old database stays as it is."""
     state = StateMachine(backend, cluster_id=0, member_id=0, term=int, now=float)
     state.restore()

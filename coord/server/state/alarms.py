@@ -7,7 +7,7 @@ from coord._wire.statuses import CORRUPT, NO_SPACE, Refused
 from coord.server.state.costs import txn_cost
 from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.v2.store import v2_cost
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 _REFUSED_IF_CORRUPT: Final = frozenset(
     ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "v2")
@@ -21,7 +21,7 @@ class Alarms:
     applierV3Corrupt).
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StorageBackend) -> None:
         self._backend = backend
         self._active: dict[tuple[int, int], bytes] = {}  # (type, member ID) -> stored record
 

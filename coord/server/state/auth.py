@@ -22,7 +22,7 @@ from coord.server.state.entry_pb2 import Envelope, Login
 from coord.server.state.key_ranges import KeyRanges
 from coord.server.state.lessor import Lessor
 from coord.server.state.ranges import OPEN_END, bounds
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 ROOT: Final = "root"
 """The user that must exist while authentication is enabled, and the role that grants all permissions."""
@@ -60,7 +60,7 @@ class AuthStore:
         logins: The simple tokens.
     """
 
-    def __init__(self, backend: Backend, lessor: Lessor, logins: Logins) -> None:
+    def __init__(self, backend: StorageBackend, lessor: Lessor, logins: Logins) -> None:
         self.enabled = False
         self.revision = 1
         self.on_switch: list[Callable[[], None]] = []

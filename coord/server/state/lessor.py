@@ -24,7 +24,7 @@ from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LA
 from coord.server.mvcc.records import read_varint, varint
 from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import Steps, sorted_steps
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 MAX_TTL: Final = 9_000_000_000
 REVOKE_RETRY_SECONDS: Final = 3.0
@@ -48,7 +48,7 @@ class Lessor:
         primary: Whether this member decides which leases have expired.
     """
 
-    def __init__(self, backend: Backend, *, min_ttl: int = 2, checkpoint_interval: float = 0.0) -> None:
+    def __init__(self, backend: StorageBackend, *, min_ttl: int = 2, checkpoint_interval: float = 0.0) -> None:
         """Create the lessor. Without an interval, it applies other members' checkpoints but proposes none."""
         self._backend = backend
         self.min_ttl = min_ttl

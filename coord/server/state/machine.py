@@ -30,7 +30,7 @@ from coord.server.state.lessor import Lessor
 from coord.server.state.members import Members
 from coord.server.state.txn import RESPONSE_TOO_LARGE, Transaction, Writer, drop_reads
 from coord.server.state.v2.store import V2Store
-from coord.server.storage.backend import Backend
+from coord.server.storage.backend import StorageBackend
 from coord.server.watch.hub import WatchHub
 
 Response = Any  # a response message from rpc.proto, or its encoding
@@ -46,7 +46,7 @@ class StateMachine:
 
     def __init__(
         self,
-        backend: Backend,
+        backend: StorageBackend,
         *,
         cluster_id: int,
         member_id: int,

@@ -15,7 +15,7 @@ from coord._wire import statuses
 from coord._wire.statuses import Refused
 from coord.server.raft.consensus import ConfState
 from coord.server.state.entry_pb2 import MemberAttributes, MembershipChange
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 FOUNDING: Final = b"founding"
 """Key in the CLUSTER bucket; see `coord.server.member.founding`."""
@@ -30,7 +30,7 @@ _REMOVED_URL: Final = b"coordRemovedUrl/"
 class Members:
     """The current members and the IDs of removed ones."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StorageBackend) -> None:
         self._backend = backend
         self._members: dict[int, pb.Member] = {}
         self._removed: set[int] = set()

@@ -40,7 +40,7 @@ class Bucket(enum.Enum):
     __hash__ = object.__hash__
 
 
-class Backend(Protocol):
+class StorageBackend(Protocol):
     """A durable map of byte strings in named buckets, as seen by the state machine.
 
     Writes are visible to reads immediately and become durable with a later flush. All methods are called on the

@@ -30,7 +30,7 @@ def _alternative_names(certificate: Mapping[str, Any], kind: str) -> list[str]:
     return [value for each, value in certificate.get("subjectAltName", ()) if each == kind]
 
 
-class CertificateError(CoordError):
+class CertificateFileError(CoordError):
     """A certificate or key file cannot be used; the message says which and why."""
 
 
@@ -41,7 +41,7 @@ class Certificates:
         """`limits` apply to incoming connections.
 
         Raises:
-            CertificateError: The revocation list cannot be used, so every connection would be rejected.
+            CertificateFileError: The revocation list cannot be used, so every connection would be rejected.
         """
         if security.crl_file:
             read_revocation_list(security.crl_file)
@@ -56,7 +56,7 @@ class Certificates:
         """Return the context for the next incoming connection.
 
         Raises:
-            CertificateError: A file is unusable and has never been loaded successfully.
+            CertificateFileError: A file is unusable and has never been loaded successfully.
         """
         # A resumed session has no chain to check against the revocation list, and a new context cannot resume sessions.
         return self._server.latest(reuse=not self._security.crl_file)
@@ -65,7 +65,7 @@ class Certificates:
         """Return the context for the next connection to another server.
 
         Raises:
-            CertificateError: A file is unusable and has never been loaded successfully.
+            CertificateFileError: A file is unusable and has never been loaded successfully.
         """
         return self._clients[protocol].latest()
 
@@ -73,7 +73,7 @@ class Certificates:
         """Return the TLS arguments for `asyncio.open_connection`, with an ALPN protocol.
 
         Raises:
-            CertificateError: A file is unusable and has never been loaded successfully.
+            CertificateFileError: A file is unusable and has never been loaded successfully.
         """
         context = self.client_context(protocol)
         context.set_alpn_protocols([protocol])
@@ -96,7 +96,7 @@ class Certificates:
             return f"client certificate authentication failed: host names {', '.join(hosts) or '(none)'}"
         try:
             return _revocation(security.crl_file, transport.get_extra_info("ssl_object")) if security.crl_file else ""
-        except CertificateError as error:
+        except CertificateFileError as error:
             return str(error)
 
     def _new_server(self) -> ssl.SSLContext:
@@ -153,23 +153,25 @@ def read_revocation_list(path: str) -> Any:
     """Return the `cryptography.x509.CertificateRevocationList` in a file.
 
     Raises:
-        CertificateError: The file cannot be used, or the `cryptography` package is missing.
+        CertificateFileError: The file cannot be used, or the `cryptography` package is missing.
     """
     try:
         from cryptography import x509
 
         return x509.load_der_x509_crl(_read(path))
     except ImportError as error:
-        raise CertificateError("revocation lists require the cryptography package, which is not installed") from error
+        raise CertificateFileError(
+            "revocation lists require the cryptography package, which is not installed"
+        ) from error
     except ValueError as error:
-        raise CertificateError(f"{path}: no revocation list in DER format") from error
+        raise CertificateFileError(f"{path}: no revocation list in DER format") from error
 
 
 def _revocation(path: str, tls: Any) -> str:
     """Describe the revoked certificate in a connection's chain; empty if none. The CRL is reread each time.
 
     Raises:
-        CertificateError: The file cannot be used.
+        CertificateFileError: The file cannot be used.
     """
     from cryptography import x509
 
@@ -205,17 +207,17 @@ class PemFiles:
         """Return a context with the last usable file contents. With `reuse`, it is cached until the files change.
 
         Raises:
-            CertificateError: The files have never been usable.
+            CertificateFileError: The files have never been usable.
         """
         try:
             contents = self._contents()
             if self._context is None or contents != self._loaded or not reuse:
                 context = self._load()
                 if self._contents() != contents:
-                    raise CertificateError("the files are being changed")
+                    raise CertificateFileError("the files are being changed")
                 self._context, self._loaded = context, contents
             self._logged = ""
-        except CertificateError as error:
+        except CertificateFileError as error:
             if self._context is None:
                 raise
             if str(error) != self._logged:
@@ -233,14 +235,14 @@ class PemFiles:
             try:
                 context.load_cert_chain(self._cert, self._key, password=_no_password)
             except OSError as error:
-                raise CertificateError(
+                raise CertificateFileError(
                     f"{self._cert} and {self._key}: {_reason(error, 'no PEM certificate and unencrypted private key')}"
                 ) from error
         if self._ca:
             try:
                 context.load_verify_locations(self._ca)
             except OSError as error:
-                raise CertificateError(f"{self._ca}: {_reason(error, 'no PEM certificate')}") from error
+                raise CertificateFileError(f"{self._ca}: {_reason(error, 'no PEM certificate')}") from error
         return context
 
 
@@ -258,7 +260,7 @@ def _read(path: str) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        raise CertificateError(f"open {path}: {(error.strerror or str(error)).lower()}") from error
+        raise CertificateFileError(f"open {path}: {(error.strerror or str(error)).lower()}") from error
 
 
 _REASONS = {

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime.logs import logger
-from coord.server.transport.certificates import CertificateError, read_revocation_list
+from coord.server.transport.certificates import CertificateFileError, read_revocation_list
 
 _log = logger(__name__)
 
@@ -50,7 +50,7 @@ class CertificateExpiry:
         now = time.time()
         for flag, path in self._files.items():
             # A file may be in the middle of being replaced. Connections report files that stay unusable.
-            with contextlib.suppress(OSError, CertificateError):
+            with contextlib.suppress(OSError, CertificateFileError):
                 if path and (expiry := _read_expiry(flag, path)) is not None:
                     self.times[flag] = expiry
         for flag, expiry in self.times.items():

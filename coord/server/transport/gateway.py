@@ -24,8 +24,8 @@ from coord.server.runtime.pending import Pending
 from coord.server.transport import listeners
 from coord.server.transport.grpc_calls import DEADLINE_EXCEEDED
 from coord.server.transport.grpc_headers import RequestHeaders
-from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Rule, Table
-from coord.server.transport.http1 import BodyTooLarge, Exchange
+from coord.server.transport.handler_table import ClientDisconnected, Context, Route, Rule, Table
+from coord.server.transport.http1 import BodyTooLarge, HttpExchange
 from coord.server.transport.json_codec import dump_json, error_json, next_message, parse_first, to_json
 
 T = TypeVar("T")
@@ -121,18 +121,18 @@ class Gateway:
     """Serves the URLs in `URLS`."""
 
     def __init__(
-        self, table: Table, *, receive_bytes_max: int, handler_failed: Callable[[Row, BaseException], Status]
+        self, table: Table, *, receive_bytes_max: int, handler_failed: Callable[[Route, BaseException], Status]
     ) -> None:
         """`handler_failed` reports a handler's exception and returns the status for the client."""
         self._table = table
-        self._unary = {row.method.path: table.unary(row) for row in table if row.method.kind is Kind.UNARY}
+        self._unary = {route.method.path: table.unary(route) for route in table if route.method.kind is Kind.UNARY}
         self._receive_bytes_max = receive_bytes_max
         self._handler_failed = handler_failed
         # One thread each, so the event loop competes with at most two threads however many clients send large messages.
         self._medium = ThreadPoolExecutor(1, "coord-json")
         self._large = ThreadPoolExecutor(1, "coord-json-large")
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: HttpExchange) -> None:
         """Handle a request."""
         try:
             await self._call(exchange)
@@ -141,27 +141,27 @@ class Gateway:
             extra = [("WWW-Authenticate", text)] if code == statuses.UNAUTHENTICATED else []
             await exchange.respond(_HTTP_STATUS.get(code, 500), dump_json(error_json(refused.status)), [_JSON, *extra])
 
-    async def _call(self, exchange: Exchange) -> None:
+    async def _call(self, exchange: HttpExchange) -> None:
         method = URLS.get(exchange.path)
         if method is None:
             raise Refused(Status(statuses.NOT_FOUND, "Not Found"))
         if exchange.method != "POST":
             raise Refused(Status(statuses.UNIMPLEMENTED, "Method Not Allowed"))
-        row = self._table.rows.get(method.path)
-        if row is None:
+        route = self._table.routes.get(method.path)
+        if route is None:
             raise Refused(self._table.unimplemented(method.path))
         call = HttpCall(exchange)
-        if row.method.kind is Kind.UNARY:
-            response = await self._call_unary(row, call, await self._read(exchange, row, method, call))
+        if route.method.kind is Kind.UNARY:
+            response = await self._call_unary(route, call, await self._read(exchange, route, method, call))
             await exchange.respond(200, await self.to_json(method, response), _SUCCESS)
         elif method.kind is Kind.UNARY:
-            request = method.request.FromString(await self._read(exchange, row, method, call))
-            await self._call_stream(row, call, _SingleAnswer(self, exchange, method, request))
+            request = method.request.FromString(await self._read(exchange, route, method, call))
+            await self._call_stream(route, call, _SingleAnswer(self, exchange, method, request))
         else:
-            stream = _JsonStream(self, exchange, method, partial(self._require_user, row, call))
-            await self._call_stream(row, call, stream)
+            stream = _JsonStream(self, exchange, method, partial(self._require_user, route, call))
+            await self._call_stream(route, call, stream)
 
-    async def _read(self, exchange: Exchange, row: Row, method: Method, call: HttpCall) -> bytes:
+    async def _read(self, exchange: HttpExchange, route: Route, method: Method, call: HttpCall) -> bytes:
         """Read a request and return it protobuf-encoded."""
         limit = self._receive_bytes_max
         try:
@@ -169,25 +169,25 @@ class Gateway:
         except BodyTooLarge:
             raise Refused(_too_large(2 * limit, limit)) from None
         if len(text) > (_LOGIN_BYTES if method is methods.AUTHENTICATE else _INLINE_BYTES):
-            await self._require_user(row, call)
+            await self._require_user(route, call)
         request = await self.convert(len(text), parse_first, method.request, text)
         if len(request) > limit:
             raise Refused(_too_large(len(request), limit))
         return request
 
-    async def _require_user(self, row: Row, call: HttpCall) -> None:
+    async def _require_user(self, route: Route, call: HttpCall) -> None:
         """Reject callers without a valid token if authentication is enabled, so they cannot tie up the threads."""
         if self._table.authorizer is not None:
-            unary = replace(row, method=row.method._replace(kind=Kind.UNARY), rule=Rule.USER)
+            unary = replace(route, method=route.method._replace(kind=Kind.UNARY), rule=Rule.USER)
             waiting = self._table.authorizer.authorize(Context(call), unary, None)
             if waiting is not None:
                 await waiting.wait()
 
-    async def _call_unary(self, row: Row, call: HttpCall, request: bytes) -> Any:
+    async def _call_unary(self, route: Route, call: HttpCall, request: bytes) -> Any:
         began, code = perf_counter(), statuses.OK
         try:
             async with asyncio.timeout(call.time_remaining()):
-                response = self._unary[row.method.path](call, request)
+                response = self._unary[route.method.path](call, request)
                 return await response.wait() if isinstance(response, Pending) else response
         except Refused as refused:
             code = refused.status.code
@@ -199,16 +199,16 @@ class Gateway:
             code = statuses.CANCELLED
             raise
         except Exception as error:
-            status = self._handler_failed(row, error)
+            status = self._handler_failed(route, error)
             code = status.code
             raise Refused(status) from error
         finally:
-            self._table.record(row, code, perf_counter() - began)
+            self._table.record(route, code, perf_counter() - began)
 
-    async def _call_stream(self, row: Row, call: HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
+    async def _call_stream(self, route: Route, call: HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
         context = Context(call)
         # Use a separate task, because the server ends streams by cancelling them and the connection must survive that.
-        task = asyncio.create_task(self._table.stream(row, context, stream))
+        task = asyncio.create_task(self._table.stream(route, context, stream))
         context.on_end(task.cancel)
         timeout, loop = call.time_remaining(), asyncio.get_running_loop()
         timer = None if timeout is None else loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
@@ -223,7 +223,7 @@ class Gateway:
         except ClientDisconnected:
             return
         except Exception as error:  # noqa: BLE001 - reported, and answered with INTERNAL
-            await stream.end(self._handler_failed(row, error))
+            await stream.end(self._handler_failed(route, error))
         else:
             await stream.end(None)
         finally:
@@ -255,7 +255,7 @@ class HttpCall:
         metadata: ``Authorization`` and the ``Grpc-Metadata-*`` headers, without that prefix.
     """
 
-    def __init__(self, exchange: Exchange) -> None:
+    def __init__(self, exchange: HttpExchange) -> None:
         headers = [(b":method", b"POST"), (b"content-type", b"application/grpc")]
         for name, value in exchange.headers:
             if name in (b"authorization", b"grpc-timeout"):
@@ -287,7 +287,7 @@ class _JsonStream:
     """Implements `coord.server.transport.handler_table.CallStream`."""
 
     def __init__(
-        self, gateway: Gateway, exchange: Exchange, method: Method, require_user: Callable[[], Awaitable[None]]
+        self, gateway: Gateway, exchange: HttpExchange, method: Method, require_user: Callable[[], Awaitable[None]]
     ) -> None:
         """`require_user` is called before the first conversion that needs a thread."""
         self._require_user: Callable[[], Awaitable[None]] | None = require_user
@@ -359,7 +359,7 @@ class _SingleAnswer:
     Such calls, like Lock, have one request and one response but may block for a long time.
     """
 
-    def __init__(self, gateway: Gateway, exchange: Exchange, method: Method, request: Any) -> None:
+    def __init__(self, gateway: Gateway, exchange: HttpExchange, method: Method, request: Any) -> None:
         self._gateway = gateway
         self._exchange = exchange
         self._method = method

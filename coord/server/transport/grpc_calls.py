@@ -16,7 +16,7 @@ from coord.server.runtime.pending import Pending
 from coord.server.transport import listeners
 from coord.server.transport.certificates import certificate_names
 from coord.server.transport.grpc_headers import RequestHeaders
-from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Table, decode
+from coord.server.transport.handler_table import ClientDisconnected, Context, Route, Table, decode
 from coord.server.transport.http2.connection import Connection, HttpServer
 from coord.server.transport.http2.stream import STREAM_WINDOW, Stream
 
@@ -115,7 +115,7 @@ class ServedMethod:
 
     Attributes:
         table: The handler table.
-        row: The method's row in the table.
+        route: The method's route in the table.
         handle: Handles a unary call; see `Table.unary`.
         receive_bytes_max: Maximum size of a request.
         handler_failed: Reports a handler's exception and returns the status for the client.
@@ -123,10 +123,10 @@ class ServedMethod:
     """
 
     table: Table
-    row: Row
+    route: Route
     handle: Callable[[Any, bytes], Any]
     receive_bytes_max: int
-    handler_failed: Callable[[Row, BaseException], Status]
+    handler_failed: Callable[[Route, BaseException], Status]
     tasks: set[asyncio.Task[None]]
 
 
@@ -197,7 +197,7 @@ class _Call(Stream):
             self._consumed = 0
 
     def _status_of(self, error: BaseException) -> Status:
-        return error.status if isinstance(error, Refused) else self._method.handler_failed(self._method.row, error)
+        return error.status if isinstance(error, Refused) else self._method.handler_failed(self._method.route, error)
 
 
 class UnaryCall(_Call):
@@ -274,7 +274,7 @@ class UnaryCall(_Call):
         end_call(self._connection, self, status)
 
     def _record(self, code: int) -> None:
-        self._method.table.record(self._method.row, code, perf_counter() - self._started)
+        self._method.table.record(self._method.route, code, perf_counter() - self._started)
 
 
 class _StreamingCall(_Call):
@@ -329,7 +329,7 @@ class _StreamingCall(_Call):
         """
         buffer, requests, at = self._buffer, [], 0
         while at < len(buffer) and limit and (end := at + self._message_size(buffer, at)) <= len(buffer):
-            requests.append(decode(self._method.row, bytes(buffer[at + PREFIX_BYTES : end])))
+            requests.append(decode(self._method.route, bytes(buffer[at + PREFIX_BYTES : end])))
             at, limit = end, limit - 1
         if requests:
             self._needs_request = False
@@ -350,7 +350,7 @@ class StreamCall(_StreamingCall):
 
     def _start(self, context: Context) -> None:
         self._cancelled = False
-        self._needs_request = self._method.row.method.kind is Kind.SERVER_STREAM
+        self._needs_request = self._method.route.method.kind is Kind.SERVER_STREAM
         self._wakeup: asyncio.Future[None] | None = None
         context.on_end(self._cancel)
         self._task: asyncio.Task[None] | None = asyncio.create_task(self._handle(context))
@@ -421,7 +421,7 @@ class StreamCall(_StreamingCall):
     async def _handle(self, context: Context) -> None:
         status = _OK
         try:
-            await self._method.table.stream(self._method.row, context, self)
+            await self._method.table.stream(self._method.route, context, self)
         except ClientDisconnected:
             return
         except asyncio.CancelledError as error:
@@ -444,7 +444,7 @@ class BatchedCall(_StreamingCall):
         self._requests: list[Any] = []
         context.on_end(self._interrupted)
         try:
-            if (waiting := self._method.table.stream_opened(self._method.row, context)) is not None:
+            if (waiting := self._method.table.stream_opened(self._method.route, context)) is not None:
                 self._respond(waiting.map(lambda _: []))
         except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
             self._end(self._status_of(error))
@@ -457,8 +457,8 @@ class BatchedCall(_StreamingCall):
                 _StreamingCall.data_received(self, data)
                 return
             self._consumed += len(data)
-            self._requests.append(decode(self._method.row, data[PREFIX_BYTES:]))
-            self._respond(self._method.row.handler(self._context, self._requests))
+            self._requests.append(decode(self._method.route, data[PREFIX_BYTES:]))
+            self._respond(self._method.route.handler(self._context, self._requests))
         except Exception as error:  # noqa: BLE001 - as above
             self._end(self._status_of(error))
 
@@ -470,7 +470,7 @@ class BatchedCall(_StreamingCall):
                 share = 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams))
                 self._requests = self._take_requests(min(_BATCH_REQUESTS, share))
             if self._requests:
-                self._respond(self._method.row.handler(self._context, self._requests))
+                self._respond(self._method.route.handler(self._context, self._requests))
             elif self.complete:
                 self._end(_OK)
         except Exception as error:  # noqa: BLE001 - as above
@@ -519,7 +519,7 @@ class BatchedCall(_StreamingCall):
     def _release(self, code: int) -> None:
         context, self._context, self.on_sent = self._context, None, None
         if context is not None:
-            self._method.table.stream_closed(self._method.row, context, code)
+            self._method.table.stream_closed(self._method.route, context, code)
         if self._timer is not None:
             self._timer.cancel()
         if self._pending is not None:

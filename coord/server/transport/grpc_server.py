@@ -30,7 +30,7 @@ from coord.server.transport import listeners
 from coord.server.transport.certificates import Certificates, address_mismatch
 from coord.server.transport.grpc_calls import BatchedCall, GrpcConnection, ServedMethod, StreamCall, UnaryCall, end_call
 from coord.server.transport.grpc_headers import RequestHeaders
-from coord.server.transport.handler_table import Row, Table
+from coord.server.transport.handler_table import Route, Table
 from coord.server.transport.http1 import Handler, HttpConnection
 from coord.server.transport.http2.connection import Connection
 from coord.server.transport.http2.keepalive import KeepalivePolicy
@@ -89,11 +89,11 @@ class GrpcServer:
         self._rejection = f"rejected connection on {callers} endpoint"  # matches etcd's message
         self._handlers: set[asyncio.Task[None]] = set()
         self._methods = {
-            row.method.path: (
-                UnaryCall if row.method.kind is Kind.UNARY else BatchedCall if row.batched else StreamCall,
-                ServedMethod(table, row, table.unary(row), receive_bytes_max, handler_failed, self._handlers),
+            route.method.path: (
+                UnaryCall if route.method.kind is Kind.UNARY else BatchedCall if route.batched else StreamCall,
+                ServedMethod(table, route, table.unary(route), receive_bytes_max, handler_failed, self._handlers),
             )
-            for row in table
+            for route in table
         }
         self._listening: list[_Listener] = []
         self._accepting: set[asyncio.Task[None]] = set()
@@ -279,12 +279,14 @@ class GrpcServer:
         call(method, connection, stream_id, headers)
 
 
-def report_failure(table: Table, on_error: Callable[[BaseException], None], row: Row, error: BaseException) -> Status:
+def report_failure(
+    table: Table, on_error: Callable[[BaseException], None], route: Route, error: BaseException
+) -> Status:
     """Report a handler's exception and return the status for the client."""
     if not table.serving:
         # For example, a long read whose store was closed while it ran.
         return statuses.STOPPED
-    _log.error("a handler failed", method=row.method.path, exc_info=error)
+    _log.error("a handler failed", method=route.method.path, exc_info=error)
     on_error(error)
     return _HANDLER_FAILED
 

@@ -52,7 +52,7 @@ slows down a server that is already overloaded."""
 
 
 @dataclass(slots=True)
-class RowMetrics:
+class RouteMetrics:
     """Per-method counters."""
 
     started: int = 0
@@ -63,7 +63,7 @@ class RowMetrics:
 
 
 @dataclass(slots=True)
-class Row:
+class Route:
     """One method that the server offers.
 
     Attributes:
@@ -85,13 +85,13 @@ class Row:
     always_served: bool = False
     served_by_learner: Callable[[Any], bool] = lambda request: False
     batched: bool = False
-    metrics: RowMetrics = field(default_factory=RowMetrics)
+    metrics: RouteMetrics = field(default_factory=RouteMetrics)
 
 
 class Authorizer(Protocol):
     """Authenticates and authorizes callers."""
 
-    def authorize(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
+    def authorize(self, ctx: Context, route: Route, request: Any) -> Pending[Any] | None:
         """Set ``ctx.identity``. If that cannot be done immediately, return a `Pending` that completes when it is set.
 
         Raises:
@@ -113,7 +113,7 @@ class Table:
     """All methods that the server offers, by path.
 
     Attributes:
-        rows: The rows by path.
+        routes: The routes by path.
         authorizer: Consulted before every handler; None allows everything.
         leaderless: Returns whether the cluster has no leader.
         learner: Returns whether this member is a learner. Learners serve few methods, since they may be far behind.
@@ -127,13 +127,13 @@ class Table:
 
     def __init__(
         self,
-        rows: Iterable[Row],
+        routes: Iterable[Route],
         *,
         slow_seconds: float = 0.3,
         leaderless: Callable[[], bool] = lambda: False,
         learner: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.rows: dict[str, Row] = {row.method.path: row for row in rows}
+        self.routes: dict[str, Route] = {route.method.path: route for route in routes}
         self.authorizer: Authorizer | None = None
         self.leaderless = leaderless
         self.learner = learner
@@ -144,10 +144,10 @@ class Table:
         self.client_versions: defaultdict[str, int] = defaultdict(int)
         self._streams: dict[Context, None] = {}  # ordered, for deterministic simulations
 
-    def __iter__(self) -> Iterator[Row]:
-        return iter(self.rows.values())
+    def __iter__(self) -> Iterator[Route]:
+        return iter(self.routes.values())
 
-    def unary(self, row: Row) -> Callable[[Call, bytes], Any]:
+    def unary(self, route: Route) -> Callable[[Call, bytes], Any]:
         """Return the function that a transport uses to handle a unary call: ``handle(call, encoded request)``.
 
         It returns the encoded response, or a `Pending` whose result is the encoded response, a list of its chunks, or a
@@ -156,15 +156,15 @@ class Table:
         Raises (the returned function):
             Refused: The call ends with this status.
         """
-        handler, metrics = row.handler, row.metrics
+        handler, metrics = route.handler, route.metrics
 
         def handle(call: Call, raw: bytes) -> Any:
             metrics.started += 1
-            request = decode(row, raw)
+            request = decode(route, raw)
             ctx, waiting = Context(call), None
             unavailable = not self.serving or self.starting or self.out_of_service
             if unavailable or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
-                waiting = self.check(ctx, row, request)
+                waiting = self.check(ctx, route, request)
             self._count_version(ctx)
             if waiting is not None:
                 return Chained(waiting, lambda: handler(ctx, request))
@@ -175,15 +175,15 @@ class Table:
 
         return handle
 
-    def record(self, row: Row, code: int, seconds: float) -> None:
+    def record(self, route: Route, code: int, seconds: float) -> None:
         """Count a finished unary call, and log it if it was slow."""
-        metrics = row.metrics
+        metrics = route.metrics
         metrics.codes[code] += 1
         metrics.seconds.observe(seconds)
         if seconds > self.slow_seconds:
-            _log_slow_call(row, code, seconds)
+            _log_slow_call(route, code, seconds)
 
-    async def stream(self, row: Row, ctx: Context, stream: Any) -> None:
+    async def stream(self, route: Route, ctx: Context, stream: Any) -> None:
         """Handle a stream from start to finish.
 
         Raises:
@@ -191,9 +191,9 @@ class Table:
         """
         code = statuses.OK
         try:
-            if (waiting := self.stream_opened(row, ctx)) is not None:
+            if (waiting := self.stream_opened(route, ctx)) is not None:
                 await waiting
-            await (_answer_each(row, ctx, stream) if row.batched else row.handler(ctx, stream))
+            await (_answer_each(route, ctx, stream) if route.batched else route.handler(ctx, stream))
         except Refused as refused:
             code = refused.status.code
             raise
@@ -204,43 +204,43 @@ class Table:
             code = statuses.INTERNAL
             raise
         finally:
-            self.stream_closed(row, ctx, code)
+            self.stream_closed(route, ctx, code)
 
-    def stream_opened(self, row: Row, ctx: Context) -> Pending[Any] | None:
+    def stream_opened(self, route: Route, ctx: Context) -> Pending[Any] | None:
         """Register a stream and `check` it. `stream_closed` must follow, even if the stream is rejected.
 
         Raises:
             Refused: The stream ends with this status.
         """
-        row.metrics.started += 1
+        route.metrics.started += 1
         self._streams[ctx] = None
-        waiting = self.check(ctx, row, None)
+        waiting = self.check(ctx, route, None)
         self._count_version(ctx)
         return waiting
 
-    def stream_closed(self, row: Row, ctx: Context, code: int) -> None:
+    def stream_closed(self, route: Route, ctx: Context, code: int) -> None:
         """Unregister and count a finished stream."""
         del self._streams[ctx]
-        row.metrics.codes[code] += 1
+        route.metrics.codes[code] += 1
 
-    def check(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
+    def check(self, ctx: Context, route: Route, request: Any) -> Pending[Any] | None:
         """Run the checks common to all calls. If a `Pending` is returned, the handler must wait for it.
 
         Raises:
             Refused: The server is stopping, is a learner, has no leader, or the caller lacks the permission.
         """
-        closed = not self.serving or (self.starting and row.method not in _SERVED_AT_START)
-        if (closed and not row.always_served) or (self.out_of_service and row.needs_leader):
+        closed = not self.serving or (self.starting and route.method not in _SERVED_AT_START)
+        if (closed and not route.always_served) or (self.out_of_service and route.needs_leader):
             # Unary calls do not get STOPPED, since etcd also returns it for requests that may have been executed. This
             # request was definitely not executed, so after NO_LEADER the client can safely send it to another member.
             # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` also uses, permanently closes a
             # watch after NO_LEADER.
-            raise Refused(statuses.NO_LEADER if row.method.kind is Kind.UNARY else statuses.STOPPED)
-        if self.learner() and not row.served_by_learner(request):
+            raise Refused(statuses.NO_LEADER if route.method.kind is Kind.UNARY else statuses.STOPPED)
+        if self.learner() and not route.served_by_learner(request):
             raise Refused(statuses.NOT_SUPPORTED_FOR_LEARNER)
-        if row.needs_leader and ctx.requires_leader and self.leaderless():
+        if route.needs_leader and ctx.requires_leader and self.leaderless():
             raise Refused(statuses.NO_LEADER)
-        return None if self.authorizer is None else self.authorizer.authorize(ctx, row, request)
+        return None if self.authorizer is None else self.authorizer.authorize(ctx, route, request)
 
     def end_streams(self, status: Status, *, requiring_leader: bool = False) -> None:
         """End all streams with `status`, or only those whose clients require a leader."""
@@ -254,7 +254,7 @@ class Table:
         Source: grpc-go server.go handleStream.
         """
         service, _, name = path.removeprefix("/").rpartition("/")
-        known = {one.rpartition("/")[0] for one in (*self.rows, *METHODS)}
+        known = {one.rpartition("/")[0] for one in (*self.routes, *METHODS)}
         if f"/{service}" in known:
             return Status(statuses.UNIMPLEMENTED, f"unknown method {name} for service {service}")
         return Status(statuses.UNIMPLEMENTED, f"unknown service {service}")
@@ -270,30 +270,30 @@ class Table:
         self.client_versions[version] += 1
 
 
-def _log_slow_call(row: Row, code: int, seconds: float) -> None:
+def _log_slow_call(route: Route, code: int, seconds: float) -> None:
     """Log a slow call, unless one that took about as long has just been logged."""
-    metrics, now = row.metrics, monotonic()
+    metrics, now = route.metrics, monotonic()
     if now >= metrics.logged_at + _SLOW_LOG_INTERVAL_S or seconds > 2 * metrics.logged_seconds:
         metrics.logged_at, metrics.logged_seconds = now, seconds
-        _log.warning("request stats", method=row.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
+        _log.warning("request stats", method=route.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
 
 
-async def _answer_each(row: Row, ctx: Context, stream: CallStream) -> None:
+async def _answer_each(route: Route, ctx: Context, stream: CallStream) -> None:
     while (request := await stream.receive()) is not None:
-        responses = row.handler(ctx, [request])
+        responses = route.handler(ctx, [request])
         await stream.send((await responses if isinstance(responses, Pending) else responses)[0])
 
 
-def decode(row: Row, raw: bytes) -> Any:
+def decode(route: Route, raw: bytes) -> Any:
     """Parse a request.
 
     Raises:
         Refused: The bytes are not a valid message of the method.
     """
     try:
-        request = row.method.request.FromString(raw)
+        request = route.method.request.FromString(raw)
     except DecodeError:
-        name = row.method.request.DESCRIPTOR.name
+        name = route.method.request.DESCRIPTOR.name
         raise Refused(Status(statuses.INTERNAL, f"grpc: error unmarshalling request: invalid {name}")) from None
     # Unknown fields would be written to the log. There the request is nested one level deeper, which can exceed the
     # nesting limit of protobuf and make the entry unreadable.

@@ -6,7 +6,7 @@ from coord._wire import statuses
 from coord._wire.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused, Status
-from coord.server.transport.handler_table import CallStream, Context, Row
+from coord.server.transport.handler_table import CallStream, Context, Route
 
 _UNKNOWN_SERVICE = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
 _CHECK = Method("/grpc.health.v1.Health/Check", HealthCheckRequest, HealthCheckResponse, Kind.UNARY)
@@ -38,11 +38,11 @@ class Health:
             changed, self._changed = self._changed, asyncio.Event()
             changed.set()
 
-    def rows(self) -> list[Row]:
-        """Return the handler table rows."""
+    def routes(self) -> list[Route]:
+        """Return the routes."""
         return [
-            Row(_CHECK, self._check, needs_leader=False, always_served=True),
-            Row(_WATCH, self._watch, needs_leader=False, always_served=True),
+            Route(_CHECK, self._check, needs_leader=False, always_served=True),
+            Route(_WATCH, self._watch, needs_leader=False, always_served=True),
         ]
 
     def _check(self, ctx: Context, request: HealthCheckRequest) -> HealthCheckResponse:

@@ -1,6 +1,6 @@
 """HTTP/1.1 client connections. Requests are handled sequentially.
 
-`HttpConnection` parses the requests with h11 and passes each to a handler as an `Exchange`. There is one task per
+`HttpConnection` parses the requests with h11 and passes each to a handler as an `HttpExchange`. There is one task per
 connection. It reads only as much as its handler requests, and writes only as fast as the client reads.
 """
 
@@ -30,7 +30,7 @@ has read it."""
 _REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 Headers = Sequence[tuple[str, str]]
-Handler = Callable[["Exchange"], Awaitable[None]]
+Handler = Callable[["HttpExchange"], Awaitable[None]]
 """Handles one request. If it sends no response, the connection is closed."""
 
 
@@ -125,7 +125,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         if not isinstance(request, h11.Request):
             return False
         self._headers_only = request.method == b"HEAD"
-        await self._handler(Exchange(self, request))
+        await self._handler(HttpExchange(self, request))
         async with asyncio.timeout(_REST_TIMEOUT_S):
             while await self.read_body():
                 pass
@@ -166,7 +166,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         await self._send(h11.EndOfMessage())
 
     async def upgrade(self, protocol: str, receive: Callable[[bytes], None]) -> None:
-        """See `Exchange.upgrade`."""
+        """See `HttpExchange.upgrade`."""
         self._upgraded = receive
         headers = [("Connection", "Upgrade"), ("Upgrade", protocol)]
         await self._send(h11.InformationalResponse(status_code=101, headers=headers, reason=_REASONS[101]))
@@ -184,7 +184,7 @@ def _head(status: int, headers: Headers) -> h11.Response:
     return h11.Response(status_code=status, headers=sent, reason=_REASONS.get(status, ""))
 
 
-class Exchange:
+class HttpExchange:
     """One request and its response.
 
     Attributes:

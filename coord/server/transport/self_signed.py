@@ -22,7 +22,7 @@ from coord.server.config.urls import parse_url
 from coord.server.runtime.logs import logger
 from coord.server.storage.data_dir import make_directories
 from coord.server.storage.files import RealFiles
-from coord.server.transport.certificates import CertificateError
+from coord.server.transport.certificates import CertificateFileError
 
 _log = logger(__name__)
 
@@ -34,7 +34,7 @@ def add_certificates(config: ServerConfig) -> None:
     """Generate any missing certificates that `config` requires, and set their paths in `config`.
 
     Raises:
-        CertificateError: The `cryptography` package is missing, or a file cannot be written.
+        CertificateFileError: The `cryptography` package is missing, or a file cannot be written.
     """
     fixtures, years = Path(config.directory, "fixtures"), config.self_signed_cert_validity
     if config.client_security.makes_certificate:
@@ -59,11 +59,11 @@ def _files(directory: Path, hosts: Sequence[str], years: int) -> list[str]:
                     file.write(content)
             _log.warning("generated a certificate; it encrypts but does not authenticate", path=str(paths[0]))
     except ImportError as error:
-        raise CertificateError(
+        raise CertificateFileError(
             "--auto-tls and --peer-auto-tls require the cryptography package, which is not installed"
         ) from error
     except OSError as error:
-        raise CertificateError(f"cannot write certificates to {directory}: {error.strerror}") from error
+        raise CertificateFileError(f"cannot write certificates to {directory}: {error.strerror}") from error
     return [str(path) for path in paths]
 
 

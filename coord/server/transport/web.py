@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from coord.server.config.server_config import ServerConfig
 from coord.server.config.urls import Url, parse_url
 from coord.server.runtime.logs import logger
-from coord.server.transport.http1 import Exchange, Handler
+from coord.server.transport.http1 import Handler, HttpExchange
 from coord.server.transport.names import parse_ip
 
 _log = logger(__name__)
@@ -64,7 +64,7 @@ class Access:
         """Return a server's access rules."""
         return cls(config.host_whitelist, config.cors, [parse_url(url).host for url in config.advertise_client_urls])
 
-    async def refuse(self, exchange: Exchange) -> bool:
+    async def refuse(self, exchange: HttpExchange) -> bool:
         """Add CORS headers, and send an error if the request is not allowed. Return whether it was rejected."""
         local = _is_loopback(exchange)
         host, origin = _host_name(exchange.header(b"host")), exchange.header(b"origin")
@@ -92,7 +92,7 @@ class Access:
         return not local or host in self.own_names or Url("http", host).host_is_ip  # an IP address cannot be rebound
 
 
-def _is_browser(exchange: Exchange) -> bool:
+def _is_browser(exchange: HttpExchange) -> bool:
     """Return whether a browser sent the request. Other clients get etcd's CORS headers, which they ignore.
 
     `Origin` is not enough. A page can load a URL as an image, without that header, and then read it from the cache.
@@ -101,7 +101,7 @@ def _is_browser(exchange: Exchange) -> bool:
     return bool(marked) or exchange.header(b"user-agent").startswith("Mozilla/")
 
 
-def _is_loopback(exchange: Exchange) -> bool:
+def _is_loopback(exchange: HttpExchange) -> bool:
     """Return whether the request was sent to a loopback address. Web pages cannot use Unix sockets."""
     address = exchange.transport.get_extra_info("sockname")
     if not isinstance(address, tuple):
@@ -134,7 +134,7 @@ def web_handler(
         started: Requests under /v2/ and /v3/ wait for this.
     """
 
-    async def handle(exchange: Exchange) -> None:
+    async def handle(exchange: HttpExchange) -> None:
         if await access.refuse(exchange):
             return
         if exchange.path.startswith("/v3beta/"):  # etcd still accepts its 3.3 URLs
@@ -158,11 +158,11 @@ def web_handler(
     return handle
 
 
-async def not_found(exchange: Exchange) -> None:
+async def not_found(exchange: HttpExchange) -> None:
     """Send a 404 response for an unknown path."""
     await exchange.respond(404, "404 page not found\n", PLAIN)
 
 
-async def method_not_allowed(exchange: Exchange, allowed: str) -> None:
+async def method_not_allowed(exchange: HttpExchange, allowed: str) -> None:
     """Send a 405 response for a method that is not in `allowed`."""
     await exchange.respond(405, "Method Not Allowed\n", [*PLAIN, ("Allow", allowed)])

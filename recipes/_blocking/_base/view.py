@@ -56,10 +56,10 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
     def _run_consumer(self, backend: Backend) -> None:
         self._consumer_caller = caller()
         if (following := self._following) is not None:
-            with following.waking(Mailbox()) as news:
-                self._consume(following, news, backend)
+            with following.waking(Mailbox()) as changed:
+                self._consume(following, changed, backend)
 
-    def _consume(self, following: FollowTask[M], news: Mailbox, backend: Backend) -> None:
+    def _consume(self, following: FollowTask[M], changed: Mailbox, backend: Backend) -> None:
         """Do slow work after changes, such as writing the state file, in a second background task."""
 
     def changes(self) -> Iterator[C]:
@@ -80,10 +80,10 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
                         yield change
         following = self._followed()
         state = None
-        with following.waking(Mailbox()) as news:
+        with following.waking(Mailbox()) as changed:
             while not following.closed:
                 following.check()
                 before, state = state, following.follower.snapshot
                 for change in following.follower.diff(before, state):
                     yield change
-                news.wait()
+                changed.wait()

@@ -301,7 +301,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         if self._following is None:  # a forked child continues where its parent's callback was
             self._delivered = follower.snapshot
 
-    def _consume(self, following: FollowTask[ConfigMirror[T]], news: Mailbox, backend: Backend) -> None:
+    def _consume(self, following: FollowTask[ConfigMirror[T]], changed: Mailbox, backend: Backend) -> None:
         """Save each valid state to the cache file, and call `on_change` for each change."""
         state, pending = self._delivered or following.follower.snapshot, PendingChange[T](self._label)
         if state.error is not None:  # otherwise `on_change` is not called for the first state
@@ -314,7 +314,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
                 in_thread(self._save_state, following)
                 pending.add(following.follower.diff(before, state))
                 if pending.change is None or pending.delay(backend.now()):
-                    news.wait(pending.delay(backend.now()))
+                    changed.wait(pending.delay(backend.now()))
                 elif (error := try_call(self._on_change, pending.change)) is not None:
                     pending.failed(error, backend.now())
                 else:
@@ -531,10 +531,10 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
         following = self._followed()
-        with following.waking(Mailbox()) as news:
+        with following.waking(Mailbox()) as changed:
             follower = following.follower
             while following.active and (not follower.has_read or follower.snapshot.stored_revision < revision):
-                if not news.wait(self._left(deadline)):
+                if not changed.wait(self._left(deadline)):
                     break
 
     def _over_kept(self, texts: Texts) -> Texts:

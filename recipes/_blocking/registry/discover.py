@@ -152,22 +152,22 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         backend = self._client._backend
         # For 0, skip `client_deadline`, which would add time for a request that is never sent.
         until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
-        with self._followed().waking(Mailbox()) as news:
+        with self._followed().waking(Mailbox()) as changed:
             while True:
                 mirror, now = self._mirror, backend.now()
                 try:
                     chosen = self._picker.pick(mirror.snapshot, mirror.retained, _as_bytes(key), now, counted=counted)
                     return replace(chosen, _report=self.failed)
                 except NoInstances:
-                    if not news.wait(self._left(until)):
+                    if not changed.wait(self._left(until)):
                         raise
 
-    def _consume(self, following: FollowTask[InstanceMirror], news: Mailbox, backend: Backend) -> None:
+    def _consume(self, following: FollowTask[InstanceMirror], changed: Mailbox, backend: Backend) -> None:
         """Write the state file now and after changes, at most once every `SAVE_SECONDS`."""
         try:
             while following.active:
                 in_thread(self._save, following)
-                news.wait()
+                changed.wait()
                 run_blocking(backend.sleep(until=backend.now() + SAVE_SECONDS))
         finally:
             self._save(following)  # not in a thread: the event loop may be closing

@@ -156,7 +156,7 @@ class Registration(Ephemeral[Instance]):
     def _store(self, value: Instance) -> None:
         super()._store(value)
         if self._declared is not None and (last := self._last_value(value)) is not None:
-            self._declared.set_farewell(last._encode())
+            self._declared.set_final_value(last._encode())
 
     def _last_value(self, value: Instance) -> Instance | None:
         # Other layouts have no state field, so their readers would keep using the instance.

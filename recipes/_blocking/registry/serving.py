@@ -21,7 +21,7 @@ from coord.recipes._base.retry import retry_forever
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
-    Claim,
+    AddressLock,
     GunicornMaster,
     before_worker_exit,
     check_ports,
@@ -151,7 +151,7 @@ class Serving(Checked):
             self._before_sigterm.done()
 
     def _register(self, backend: Backend, address: str) -> None:
-        with closing(Claim(self._service, address)) as claim:
+        with closing(AddressLock(self._service, address)) as claim:
             run_blocking(_eventually(backend, claim.take))
             served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
@@ -174,7 +174,7 @@ class Serving(Checked):
             check_ports(self._address)
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    def _hand_over(self, claim: Claim, key: bytes) -> None:
+    def _hand_over(self, claim: AddressLock, key: bytes) -> None:
         """Let another worker replace the registration without a gap."""
         backend = self._client._backend
         try:

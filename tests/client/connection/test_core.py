@@ -9,18 +9,17 @@ from coord._client.calls import Call
 from coord._client.connection import state
 from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.settings import Settings
 from coord._core.model import ConnectionState
-from coord._wire import methods, statuses
-from coord._wire import status as wire_status
+from coord._wire import error_mapping, methods, statuses
 from coord._wire.statuses import Status
 from coord.errors import ClosedError, CoordError, HistoryLost
 from tests.simulation.recipes.simulator.clock import ManualClock
 
 ENDPOINT = Endpoint("a:1")
 CUT_OFF = Status(statuses.CANCELLED, "Channel closed!")
-REFUSED = wire_status.unreached("Connection refused")
+REFUSED = error_mapping.unreached("Connection refused")
 
 
 def closing(*, write: bool) -> tuple[Core, Attempts]:
@@ -35,7 +34,7 @@ def closing(*, write: bool) -> tuple[Core, Attempts]:
 def test_anything_else_ended_with_the_client(write: bool, sent: bool) -> None:
     core, pending = closing(write=write)
     with pytest.raises(ClosedError):
-        core.failed(pending, Broken(CUT_OFF, sent=sent))
+        core.failed(pending, TransportError(CUT_OFF, sent=sent))
 
 
 def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
@@ -86,7 +85,7 @@ class Asking:
         core = core or self.core
         pending = core.begin(Call(methods.KV_RANGE, None, id), None, once=True, pinned=pinned)
         with pytest.raises(CoordError):
-            core.failed(pending, Broken(status))
+            core.failed(pending, TransportError(status))
 
     def fail_for(self, seconds: int) -> None:
         """Make one call per second."""

@@ -17,12 +17,12 @@ from coord._client.connection.retry import (
     TIME_LEFT_MINIMUM,
     Attempts,
 )
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.settings import Settings
 from coord._core.durations import NO_WAIT, Timeout
 from coord._core.model import DEFAULT
 from coord._wire import methods, statuses
-from coord._wire.status import CONNECT_TIMED_OUT, NOT_TRUSTED, unreached
+from coord._wire.error_mapping import CONNECT_TIMED_OUT, NOT_TRUSTED, unreached
 from coord._wire.statuses import Status
 from coord.errors import (
     AuthenticationFailed,
@@ -52,7 +52,7 @@ class Call:
         self, status: Status, now: float = 0.0, *, sent: bool = True, fresh: bool = False, can_login: bool = False
     ) -> float:
         """Return the delay before the next attempt."""
-        failure = Broken(status, sent=sent)
+        failure = TransportError(status, sent=sent)
         self.attempts.failed(failure, now, fresh=fresh, can_login=can_login)
         if self.attempts.is_expired(now):
             self.attempts.give_up(failure, now)
@@ -73,7 +73,7 @@ def test_writes_that_were_not_executed_are_retried(status: Status) -> None:
 def test_writes_that_may_have_been_executed_are_not_retried(status: Status) -> None:
     with pytest.raises(OutcomeUnknown) as caught:
         Call(write=True).fail(status)
-    assert isinstance(caught.value.__cause__, Broken)
+    assert isinstance(caught.value.__cause__, TransportError)
     assert caught.value.endpoint == "a:1"
     assert caught.value.attempts == 1
 

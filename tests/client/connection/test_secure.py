@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from coord._client.address import Endpoint
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
 from coord._client.tls import Tls, ssl_context
@@ -108,7 +108,7 @@ def test_rejected_certificates(ask: Ask, authority: Authority, mistake: str, mes
     clients = authority.ca if mistake == "no certificate" else None
     with serving(authority.issue("wrong", names), clients=clients) as server:
         tls = None if mistake == "no authority" else Tls(ca=authority.ca)
-        with pytest.raises(Broken, match=message) as caught:
+        with pytest.raises(TransportError, match=message) as caught:
             ask(server.endpoint, tls, b"")
         assert caught.value.status.code == statuses.UNAUTHENTICATED
         assert not caught.value.sent
@@ -116,7 +116,7 @@ def test_rejected_certificates(ask: Ask, authority: Authority, mistake: str, mes
 
 def test_a_server_without_tls(ask: Ask) -> None:
     server = Answering()
-    with pytest.raises(Broken, match="does not speak TLS; use http://"):
+    with pytest.raises(TransportError, match="does not speak TLS; use http://"):
         ask(Endpoint(server.address, secure=True), None, b"")
     server.close()
 
@@ -154,7 +154,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
         thread.start()
         endpoint = Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True)
         calls = Pool(endpoint, Tls(ca=authority.ca))
-        with contextlib.suppress(Broken):
+        with contextlib.suppress(TransportError):
             calls.connect(now() + 20)
         ends.wait(0.2)
         assert calls._take() is None, "the connection is not used again"
@@ -169,7 +169,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
     with serving(authority.issue("server")) as server:
         calls = Pool(server.endpoint, Tls(ca=ca))
-        with pytest.raises(Broken, match="not trusted"):
+        with pytest.raises(TransportError, match="not trusted"):
             calls.call(PATH, b"", now() + 20, ())
         ca.write_bytes(authority.ca.read_bytes())
         os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps

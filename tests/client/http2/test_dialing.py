@@ -13,7 +13,7 @@ import pytest
 
 from coord._client.http2 import dialing, transport_asyncio
 from coord._client.http2.dialing import Address
-from coord._client.http2.exchange import Broken, Exchange
+from coord._client.http2.exchange import Exchange, TransportError
 from coord._client.http2.transport_threads import PooledConnection
 from coord._core.clock import now
 from coord._core.waiting import Mailbox
@@ -125,7 +125,7 @@ def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) 
     names.found["slow.test"] = ["127.0.0.1"]
     address = Address("slow.test:1")
     for _ in range(3):
-        with pytest.raises(Broken, match="Deadline"):
+        with pytest.raises(TransportError, match="Deadline"):
             PooledConnection(Exchange()).open(address, now() + 0.01)
     box = Mailbox()
     assert address.look(box) is None
@@ -153,7 +153,7 @@ def test_a_lookup_without_a_thread(names: Names, monkeypatch: pytest.MonkeyPatch
 def test_a_lookup_can_be_interrupted() -> None:
     connection = PooledConnection(Exchange())
     threading.Timer(0.01, connection.abort).start()
-    with pytest.raises(Broken, match="closed"):
+    with pytest.raises(TransportError, match="closed"):
         connection.open(Address("slow.test:1"), None)
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from coord._client.http2 import exchange
 from coord._client.http2.exchange import STREAM_WINDOW, Exchange, ProtocolError, StreamCall, UnaryCall
-from coord._wire import frames, status, statuses
+from coord._wire import error_mapping, frames, statuses
 from coord._wire.frames import END_HEADERS, call_headers, frame
 from coord._wire.statuses import Status
 
@@ -215,7 +215,7 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     answer = server.request.answer
     assert isinstance(answer, Status)
     assert answer.code == meaning
-    assert status.row(answer).open == (code != frames.REFUSED_STREAM)
+    assert error_mapping.lookup(answer).maybe_applied == (code != frames.REFUSED_STREAM)
     server.client.receive(frame(frames.RST_STREAM, 0, 99, frames.NUMBER.pack(code)))
     assert server.request.answer is answer
 
@@ -238,9 +238,9 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
     assert [request.answer for request in asked[2:]] == [
         None,
         Status(statuses.CANCELLED, "the call was cancelled"),
-        status.NOT_TAKEN,
+        error_mapping.NOT_TAKEN,
     ]
-    assert last.answer == status.NOT_TAKEN
+    assert last.answer == error_mapping.NOT_TAKEN
 
 
 def test_open_streams_are_not_visited_when_other_calls_send() -> None:
@@ -295,8 +295,8 @@ def test_a_server_that_goes() -> None:
     server = Server()
     server.ask()
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(0, frames.NO_ERROR)))
-    assert server.request.answer == status.NOT_TAKEN
-    assert not status.row(status.NOT_TAKEN).open
+    assert server.request.answer == error_mapping.NOT_TAKEN
+    assert not error_mapping.lookup(error_mapping.NOT_TAKEN).maybe_applied
 
 
 def test_long_headers_of_a_request() -> None:

@@ -12,10 +12,10 @@ import pytest
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool
 from coord._core.clock import now
-from coord._wire import status, statuses
+from coord._wire import error_mapping, statuses
 from coord.errors import ClosedError
 from tests.client.answering import Answering, Connection
 
@@ -75,7 +75,7 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
 
     async def main(calls: AsyncPool) -> None:
-        with pytest.raises(Broken, match="not established in time") as caught:
+        with pytest.raises(TransportError, match="not established in time") as caught:
             await call(calls, seconds=0.05)
         assert not caught.value.sent
         for each in await asyncio.gather(call(calls, seconds=None), call(calls), return_exceptions=True):
@@ -92,7 +92,7 @@ def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering) -> None
     async def main(calls: AsyncPool) -> None:
         concurrent = asyncio.create_task(call(calls))
         await heard(server)
-        with pytest.raises(Broken, match="Deadline") as caught:
+        with pytest.raises(TransportError, match="Deadline") as caught:
             await call(calls, seconds=0.05)
         assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
         assert caught.value.sent
@@ -126,7 +126,7 @@ def test_a_call_on_a_connection_that_is_used_no_more(server: Answering) -> None:
         assert await asked[0] == b""
         assert await asyncio.to_thread(connection.ended.acquire, timeout=SECONDS)
         calls.close()
-        with pytest.raises(Broken, match="closed"):
+        with pytest.raises(TransportError, match="closed"):
             await asked[1]
 
     run(server, main)
@@ -148,7 +148,7 @@ def test_a_server_that_goes_as_it_greets(server: Answering) -> None:
 
     async def main(calls: AsyncPool) -> None:
         for each in await asyncio.gather(call(calls, seconds=None), call(calls), return_exceptions=True):
-            assert isinstance(each, Broken)
+            assert isinstance(each, TransportError)
             assert not each.sent
 
     run(server, main)
@@ -161,7 +161,7 @@ def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answe
         await calls.connect(None)
         assert calls._connection is not None
         calls._connection.close("gone")
-        with pytest.raises(Broken) as caught:
+        with pytest.raises(TransportError) as caught:
             calls._connection.start(AsyncOpenCall(calls._connection, None), b"", b"")
         assert not caught.value.sent
 
@@ -219,7 +219,7 @@ def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering) -
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         server.deaf = True
-        with pytest.raises(Broken) as caught:
+        with pytest.raises(TransportError) as caught:
             await call(calls, b"x" * (1 << 20), seconds=0.1)
         assert not caught.value.sent
 
@@ -231,7 +231,7 @@ def test_a_server_that_is_slow_and_lives(server: Answering, monkeypatch: pytest.
     server.answer = silent
 
     async def main(calls: AsyncPool) -> None:
-        with pytest.raises(Broken, match="Deadline"):
+        with pytest.raises(TransportError, match="Deadline"):
             await call(calls, seconds=0.3)
 
     run(server, main)
@@ -244,7 +244,7 @@ def test_a_server_that_is_gone_without_a_word(server: Answering, monkeypatch: py
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         server.deaf = True
-        with pytest.raises(Broken, match="stopped responding") as caught:
+        with pytest.raises(TransportError, match="stopped responding") as caught:
             await call(calls, seconds=None)
         assert caught.value.status.code == statuses.UNAVAILABLE
 
@@ -258,7 +258,7 @@ def test_closing_ends_what_waits(server: Answering) -> None:
         waits = asyncio.create_task(call(calls, seconds=None))
         await heard(server)
         calls.close()
-        with pytest.raises(Broken):
+        with pytest.raises(TransportError):
             await waits
         with pytest.raises(ClosedError):
             await call(calls)
@@ -295,9 +295,9 @@ def test_a_loop_that_ends_first(server: Answering, closed: bool) -> None:
 def test_nobody_listens(server: Answering, caplog: pytest.LogCaptureFixture) -> None:
     async def main(_calls: AsyncPool) -> None:
         calls = AsyncPool(Endpoint("127.0.0.2:" + server.address.rpartition(":")[2]))
-        with pytest.raises(Broken, match="Connection refused") as caught:
+        with pytest.raises(TransportError, match="Connection refused") as caught:
             await call(calls)
-        assert not status.row(caught.value.status).reached
+        assert not error_mapping.lookup(caught.value.status).reached
 
     run(server, main)
     gc.collect()

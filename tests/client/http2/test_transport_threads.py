@@ -17,7 +17,7 @@ import pytest
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing, transport_threads
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_threads import Pool, PooledConnection
 from coord._client.http2.waker import Waker
 from coord._core import fork, waiting
@@ -68,7 +68,7 @@ class Calling:
     def _run(self) -> None:
         try:
             self.answer = call(*self._work)
-        except (Broken, ClosedError) as error:
+        except (TransportError, ClosedError) as error:
             self.answer = error
 
     def end(self) -> Any:
@@ -118,7 +118,7 @@ def test_a_server_that_takes_connections_and_says_nothing(
 ) -> None:
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.greets = False
-    with pytest.raises(Broken, match="does not respond") as caught:
+    with pytest.raises(TransportError, match="does not respond") as caught:
         call(calls, seconds=None)
     assert not caught.value.sent
     assert not calls._open_connections()
@@ -138,7 +138,7 @@ def test_a_conversation(server: Answering, calls: Pool) -> None:
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
     assert call_on_stream((("token", "new"),)) == b"1"
     server.answer = silent
-    with pytest.raises(Broken, match="Deadline"):
+    with pytest.raises(TransportError, match="Deadline"):
         calls.call_on_stream(PATH, b"", now() + 0.05, ())
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"after")
     assert call_on_stream() == b"after"
@@ -160,13 +160,13 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
             waker.post()
             stream.receive()
 
-    with pytest.raises(Broken, match="stopped responding"):
+    with pytest.raises(TransportError, match="stopped responding"):
         read()
 
 
 def test_a_time_that_ends(server: Answering, calls: Pool) -> None:
     server.answer = silent
-    call_ends = pytest.raises(Broken, match="Deadline")
+    call_ends = pytest.raises(TransportError, match="Deadline")
     with call_ends as caught:
         call(calls, seconds=0.1)
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
@@ -177,7 +177,7 @@ def test_a_time_that_ends(server: Answering, calls: Pool) -> None:
 def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering, calls: Pool) -> None:
     call(calls)
     server.deaf = True
-    with pytest.raises(Broken) as caught:
+    with pytest.raises(TransportError) as caught:
         call(calls, b"x" * (16 << 20), seconds=0.1)
     assert not caught.value.sent
 
@@ -188,7 +188,7 @@ def test_one_that_takes_too_long_costs_the_others_nothing(server: Answering, cal
     for each in pipes:
         calls._give_back(each)
     server.answer = silent
-    with pytest.raises(Broken):
+    with pytest.raises(TransportError):
         call(calls, seconds=0.05)
     server.answer = Connection.say
     calls.connect(None)
@@ -230,7 +230,7 @@ def test_a_time_limit_of_the_programs_own(server: Answering, calls: Pool, second
 def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None:
     """Requests sent after the GOAWAY never get a response."""
     server.goes = True
-    with pytest.raises(Broken, match="no more requests") as caught:
+    with pytest.raises(TransportError, match="no more requests") as caught:
         call(calls)
     assert not caught.value.sent
 
@@ -246,7 +246,7 @@ def test_a_request_that_was_sent_whole(server: Answering, calls: Pool, monkeypat
 
     call(calls)
     monkeypatch.setattr(PooledConnection, "send", failing)
-    with pytest.raises(Broken) as caught:
+    with pytest.raises(TransportError) as caught:
         call(calls, b"x" * 100_000)
     assert caught.value.sent
 
@@ -257,7 +257,7 @@ def test_a_server_that_never_pauses(server: Answering, calls: Pool) -> None:
             pass
 
     server.answer = chatter
-    with pytest.raises(Broken, match="Deadline"):
+    with pytest.raises(TransportError, match="Deadline"):
         call(calls, seconds=0.05)
 
 
@@ -275,7 +275,7 @@ def test_a_server_that_is_gone_without_a_word(server: Answering, calls: Pool, mo
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     call(calls)
     server.deaf = True
-    with pytest.raises(Broken, match="stopped responding") as caught:
+    with pytest.raises(TransportError, match="stopped responding") as caught:
         call(calls, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
 
@@ -285,14 +285,14 @@ def test_closing_ends_what_waits(server: Answering, calls: Pool) -> None:
     waits = Calling(calls, seconds=None)
     assert server.asked.wait(20)
     calls.close()
-    assert isinstance(waits.end(), Broken)
+    assert isinstance(waits.end(), TransportError)
     with pytest.raises(ClosedError):
         call(calls)
     assert not calls._open_connections()
 
 
 def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(Broken, match="No such file"):
+    with pytest.raises(TransportError, match="No such file"):
         call(Pool(Endpoint(f"unix:{tmp_path}/none")))
 
 
@@ -333,7 +333,7 @@ def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
         def work(calls: Pool = calls) -> None:
             try:
                 call(calls)
-            except (Broken, ClosedError):
+            except (TransportError, ClosedError):
                 assert calls.closed
 
         interrupt.during(work, calls.close)
@@ -358,7 +358,7 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     copy = os.dup(parents._socket.fileno())  # stands in for the parent's descriptor
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     parents.start(calls.headers(PATH, None, ()), b"")
-    with pytest.raises(Broken, match="forked"):
+    with pytest.raises(TransportError, match="forked"):
         parents.wait(now() + 20)
     parents.close()
     parents._socket.close()  # as the fork hook does
@@ -373,7 +373,7 @@ def test_a_broken_connection_sends_no_signal(server: Answering, calls: Pool) -> 
     try:
         used.abort()
         used.start(calls.headers(PATH, None, ()), b"")
-        with pytest.raises(Broken, match=r"Broken pipe|reset by peer"):
+        with pytest.raises(TransportError, match=r"Broken pipe|reset by peer"):
             used.wait(now() + 20)
         assert signal.SIGPIPE not in signal.sigpending()
     finally:

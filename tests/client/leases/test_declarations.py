@@ -322,7 +322,7 @@ def key_found(value: bytes, lease: int, revision: int) -> TxnResult:
     return TxnResult(Header(revision=revision), False, (RangeResult(Header(), (item,)),))
 
 
-def test_the_key_is_deleted_after_its_farewell_was_put() -> None:
+def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     lease = declaration.lease
@@ -340,7 +340,7 @@ def test_the_key_is_deleted_after_its_farewell_was_put() -> None:
     assert declaration.stage is Stage.ENDED
 
 
-def test_a_farewell_that_was_overwritten_is_put_again() -> None:
+def test_a_final_value_that_was_overwritten_is_put_again() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     lease = declaration.lease
@@ -355,37 +355,37 @@ def test_a_farewell_that_was_overwritten_is_put_again() -> None:
 
 
 @pytest.mark.parametrize("error", [LeaseNotFound("gone", code=5, text="gone"), PermissionDenied("no", code=7, text="")])
-def test_the_key_is_deleted_if_its_farewell_cannot_be_put(error: Exception) -> None:
+def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: Exception) -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
-    farewell, _ = next_put(driver)
-    driver.keeper.on_done(farewell, None, error, driver.clock.now())  # type: ignore[arg-type]  # both are CoordErrors
+    final_value, _ = next_put(driver)
+    driver.keeper.on_done(final_value, None, error, driver.clock.now())  # type: ignore[arg-type]  # both are CoordErrors
     assert isinstance(driver.take(Commit).txn.then[0], Delete)
 
 
-def test_closing_waits_for_farewells() -> None:
+def test_closing_waits_for_final_values() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
-    farewell, _ = next_put(driver)
+    final_value, _ = next_put(driver)
     driver.keeper.close(driver.clock.now() + 1)
     assert not driver.poll(), "nothing is revoked yet"
-    driver.answer(farewell, DONE)
+    driver.answer(final_value, DONE)
     assert declaration.stage is Stage.ENDED
     driver.answer(driver.take(Revoke), None)
     assert driver.keeper.closed
 
 
-def test_closing_waits_for_farewells_for_half_of_its_time() -> None:
+def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
-    farewell, _ = next_put(driver)
+    final_value, _ = next_put(driver)
     driver.keeper.close(driver.clock.now() + 1)
-    driver.answer(farewell, error=Unavailable("down"))
+    driver.answer(final_value, error=Unavailable("down"))
     assert not driver.keeper.closed
-    assert driver.due_in() == pytest.approx(0.1), "the farewell is put again"
+    assert driver.due_in() == pytest.approx(0.1), "the final_value is put again"
     driver.clock.advance(0.5)
     driver.answer(driver.take(Revoke), None)
     assert driver.keeper.closed
@@ -417,4 +417,4 @@ def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
     assert declaration.lease is not None
     driver.clock.advance(0.1)
     declaration.withdraw(b"bye")
-    assert next_put(driver)[1].value == b"bye", "a farewell does not wait"
+    assert next_put(driver)[1].value == b"bye", "a final_value does not wait"

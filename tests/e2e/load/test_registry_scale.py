@@ -71,7 +71,7 @@ async def churn(endpoint: str) -> None:
         AsyncExitStack() as views,
         asyncio.TaskGroup() as group,
     ):
-        lease = (await serves.lease.grant(120)).id
+        lease = (await serves.lease.grant(600)).id
         await put(serves, [made(number) for number in range(LEAVE, INSTANCES)], lease)
         leaving = await asyncio.gather(*(registered(serves, number) for number in range(LEAVE)))
         opened = [await views.enter_async_context(looks.discover("orders")) for _ in range(WATCHERS)]

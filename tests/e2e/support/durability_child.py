@@ -24,13 +24,13 @@ from coord._wire.rpc_pb2 import CompactionRequest, LeaseGrantRequest, RangeReque
 from coord._wire.statuses import Refused
 from coord.server.boot import end_process, open_member
 from coord.server.config.server_config import ServerConfig
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.bootstrap import BootRefused, LogSizes
 from coord.server.member.environment import Environment
 from coord.server.member.flusher import Flusher
 from coord.server.runtime.pending import Pending
 from coord.server.state.machine import StateMachine
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 from coord.server.storage.files import Files, RealFiles
 from tests.e2e.support.durability_model import LEASE, request, step_of
 from tests.support.faulty_files import Fault, FaultyFiles, LossyFile, LossyFiles
@@ -46,7 +46,7 @@ def tell(line: str) -> None:
     os.write(1, line.encode() + b"\n")
 
 
-def digest(backend: Backend) -> str:
+def digest(backend: StorageBackend) -> str:
     """Return a hash of all state that is determined by the log alone."""
     total = hashlib.sha256()
     for bucket in (Bucket.KEY, Bucket.LEASE, Bucket.ALARM):
@@ -55,7 +55,7 @@ def digest(backend: Backend) -> str:
     return total.hexdigest()
 
 
-def recovered(state: StateMachine, backend: Backend) -> dict[str, Any]:
+def recovered(state: StateMachine, backend: StorageBackend) -> dict[str, Any]:
     """Return the state that the parent checks."""
     everything = RangeResponse.FromString(state.range(RangeRequest(key=b"\0", range_end=b"\0")))
     attached = sorted(state.lessor.keys_of(LEASE)) if LEASE in state.lessor else []
@@ -71,7 +71,7 @@ def recovered(state: StateMachine, backend: Backend) -> dict[str, Any]:
 class Writer:
     """Proposes its steps in order, `DEPTH` at a time."""
 
-    def __init__(self, member: Member, number: int, step: int) -> None:
+    def __init__(self, member: LocalMember, number: int, step: int) -> None:
         self._member = member
         self._number = number
         self._step = step
@@ -111,7 +111,7 @@ class Writer:
         tell(f"R {self._number} {error}{alarmed}")
 
 
-async def compact(member: Member) -> None:
+async def compact(member: LocalMember) -> None:
     while True:
         await asyncio.sleep(0.05)
         behind = member.state.revision - 100
@@ -119,7 +119,7 @@ async def compact(member: Member) -> None:
             await member.replica.propose(compaction=CompactionRequest(revision=behind))
 
 
-async def renew(member: Member) -> None:
+async def renew(member: LocalMember) -> None:
     """Keep a short lease alive."""
     await member.replica.propose(lease_grant=LeaseGrantRequest(ID=SHORT_LEASE, TTL=2))
     while True:

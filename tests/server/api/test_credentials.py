@@ -136,7 +136,7 @@ def test_a_login_on_another_member_is_waited_for(monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
         ctx = Context(FakeCall(("token", "new.1")))
         authenticator = Authenticator(bench.replica, None, certificates=False)
-        waiting = authenticator.authorize(ctx, bench.table.rows[methods.KV_PUT.path], None)
+        waiting = authenticator.authorize(ctx, bench.table.routes[methods.KV_PUT.path], None)
         assert waiting is not None
         locking = asyncio.create_task(authenticator.identify_first(ctx))  # as the lock service does
         await asyncio.sleep(0)
@@ -156,9 +156,9 @@ def test_nobody_gets_a_lease_from_the_lock_service() -> None:
         kv = KvApi(bench.replica, Mock(), max_txn_ops=4)
         leases = LeaseApi(bench.replica, bench.member.network.ask_leader, authenticator.identify)
         locks = ConcurrencyApi(kv, leases, bench.state.watch_hub, authenticator.identify_first)
-        row = next(row for row in locks.rows() if row.method.path == methods.LOCK.path)
+        route = next(route for route in locks.routes() if route.method.path == methods.LOCK.path)
         with pytest.raises(Refused, match="user name is empty"):
-            await row.handler(Context(FakeCall()), FakeStream(lock_pb2.LockRequest(name=b"x")))
+            await route.handler(Context(FakeCall()), FakeStream(lock_pb2.LockRequest(name=b"x")))
         assert not len(bench.state.lessor)
 
     run(scenario)
@@ -168,7 +168,7 @@ def test_a_waiting_read_is_checked_if_authentication_is_enabled_meanwhile(monkey
     async def scenario(bench: Bench) -> None:
         barrier: Pending[None] = Pending()
         monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
-        answer = bench.table.rows[methods.KV_RANGE.path].handler(Context(FakeCall()), pb.RangeRequest(key=b"secret"))
+        answer = bench.table.routes[methods.KV_RANGE.path].handler(Context(FakeCall()), pb.RangeRequest(key=b"secret"))
         await enable_users(bench)
         barrier.resolve(None)
         with pytest.raises(Refused, match="user name is empty"):
@@ -191,6 +191,7 @@ def test_the_keys_of_a_lease_are_checked_on_a_member_that_is_behind(monkeypatch:
         bench.replica.propose_for(root, lease_grant=pb.LeaseGrantRequest(ID=7, TTL=60))
         await bench.replica.propose_for(root, put=pb.PutRequest(key=b"secret", lease=7))
         barrier.resolve(None)
+        assert isinstance(answer, Pending)
         with pytest.raises(Refused, match="permission denied"):
             await answer
 

@@ -48,14 +48,14 @@ async def prepare(bench: Bench) -> None:
     locks = ConcurrencyApi(
         KvApi(replica, Mock(), max_txn_ops=4), leases, bench.state.watch_hub, authenticator.identify_first
     )
-    bench.table.rows |= {row.method.path: row for row in locks.rows()}
+    bench.table.routes |= {route.method.path: route for route in locks.routes()}
 
 
 def start(bench: Bench, method: Method, token: str, **fields: Any) -> Any:
-    call, row = FakeCall(("token", token)) if token else FakeCall(), bench.table.rows[method.path]
-    if row.method.kind is Kind.UNARY:
-        return bench.table.unary(row)(call, method.request(**fields).SerializeToString())
-    return bench.table.stream(row, Context(call), FakeStream(method.request(**fields)))
+    call, route = FakeCall(("token", token)) if token else FakeCall(), bench.table.routes[method.path]
+    if route.method.kind is Kind.UNARY:
+        return bench.table.unary(route)(call, method.request(**fields).SerializeToString())
+    return bench.table.stream(route, Context(call), FakeStream(method.request(**fields)))
 
 
 @pytest.mark.parametrize(("token", "text"), [("", "user name is empty"), ("ann", "permission denied")])

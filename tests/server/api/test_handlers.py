@@ -22,7 +22,7 @@ from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.watch import WatchApi
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.pending import Pending
 from coord.server.storage.backend import Bucket
@@ -34,23 +34,23 @@ from tests.server.transport.test_handler_table import FakeCall
 class Bench:
     """A member and its handler table, called as a transport would."""
 
-    def __init__(self, member: Member, fatal: list[BaseException]) -> None:
+    def __init__(self, member: LocalMember, fatal: list[BaseException]) -> None:
         self.member = member
         self.fatal = fatal
         self.replica = member.replica
         self.state = member.state
         self.table = Table(
             [
-                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4).rows(),
-                *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).rows(),
-                *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).rows(),
-                *ClusterApi(member).rows(),
-                *MaintenanceApi(member, quota_bytes=7, expiry=CertificateExpiry(member.config)).rows(),
+                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4).routes(),
+                *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).routes(),
+                *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).routes(),
+                *ClusterApi(member).routes(),
+                *MaintenanceApi(member, quota_bytes=7, expiry=CertificateExpiry(member.config)).routes(),
             ]
         )
 
     async def call(self, method: methods.Method, request: Any) -> Any:
-        answer = self.table.unary(self.table.rows[method.path])(FakeCall(), request.SerializeToString())
+        answer = self.table.unary(self.table.routes[method.path])(FakeCall(), request.SerializeToString())
         if isinstance(answer, Pending):
             answer = await answer
         return method.response.FromString(answer) if isinstance(answer, bytes) else answer
@@ -113,8 +113,8 @@ async def opened() -> AsyncIterator[Bench]:
 @asynccontextmanager
 async def streaming(bench: Bench, method: methods.Method) -> AsyncIterator[tuple[Line, asyncio.Task[None]]]:
     line = Line()
-    row = bench.table.rows[method.path]
-    task = asyncio.create_task(bench.table.stream(row, Context(FakeCall()), line))
+    route = bench.table.routes[method.path]
+    task = asyncio.create_task(bench.table.stream(route, Context(FakeCall()), line))
     try:
         yield line, task
     finally:
@@ -190,9 +190,9 @@ def test_a_large_range_is_read_in_slices_with_others_between() -> None:
                 put.key, put.value = b"k%06d" % number, b"v"
             bench.replica.propose(txn=txn)
         await bench.put(b"last")
-        row = bench.table.rows[methods.KV_RANGE.path]
+        route = bench.table.routes[methods.KV_RANGE.path]
         request = pb.RangeRequest(key=b"k", range_end=b"l")
-        answer = bench.table.unary(row)(FakeCall(), request.SerializeToString())
+        answer = bench.table.unary(route)(FakeCall(), request.SerializeToString())
         assert isinstance(answer, Pending)
         assert not answer.done, "one step of the loop must not read everything"
         written = await bench.put(b"k999999", b"between")
@@ -209,9 +209,9 @@ def test_a_large_range_shows_nothing_of_an_entry_that_failed_halfway() -> None:
         for number in range(3_000):
             bench.replica.propose(put=pb.PutRequest(key=b"k%06d" % number))
         await bench.put(b"last")
-        row = bench.table.rows[methods.KV_RANGE.path]
+        route = bench.table.routes[methods.KV_RANGE.path]
         request = pb.RangeRequest(key=b"k", range_end=b"l", serializable=True)
-        answer = bench.table.unary(row)(FakeCall(), request.SerializeToString())
+        answer = bench.table.unary(route)(FakeCall(), request.SerializeToString())
         bench.state.store.put(b"k", b"half", 0)
         bench.replica.fatal(InvariantBroken("in the middle"))
         with pytest.raises(Refused) as refused:
@@ -227,9 +227,9 @@ def test_a_large_range_is_given_up_when_its_caller_leaves() -> None:
         for number in range(3_000):
             bench.replica.propose(put=pb.PutRequest(key=b"k%06d" % number))
         await bench.put(b"last")
-        row = bench.table.rows[methods.KV_RANGE.path]
+        route = bench.table.routes[methods.KV_RANGE.path]
         request = pb.RangeRequest(key=b"k", range_end=b"l", sort_target=pb.RangeRequest.VALUE)
-        answer = bench.table.unary(row)(FakeCall(), request.SerializeToString())
+        answer = bench.table.unary(route)(FakeCall(), request.SerializeToString())
         await asyncio.sleep(0)
         assert bench.state.store.is_pinned_below(10**9), "it has begun"
         answer.cancel()
@@ -373,7 +373,7 @@ def test_small_reads_that_a_barrier_releases_share_the_budget(monkeypatch: pytes
         txn = pb.TxnRequest(success=[pb.RequestOp(request_range=read)])
         for method, request in ((methods.KV_RANGE, read), (methods.KV_TXN, txn)):
             monkeypatch.setattr(bench.replica, "read_barrier", Mock(return_value=(barrier := Pending[None]())))
-            answers = [bench.table.rows[method.path].handler(Context(FakeCall()), request) for _ in range(20)]
+            answers = [bench.table.routes[method.path].handler(Context(FakeCall()), request) for _ in range(20)]
             barrier.resolve(None)
             assert not answers[-1].done
             await asyncio.gather(*(each.wait() for each in answers))

@@ -19,7 +19,7 @@ CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
 def play(scenario: Callable[[Bench, Client], Awaitable[None]]) -> None:
-    run(lambda bench: scenario(bench, Client(methods.WATCH, bench.table.rows[methods.WATCH.path].handler)))
+    run(lambda bench: scenario(bench, Client(methods.WATCH, bench.table.routes[methods.WATCH.path].handler)))
 
 
 def revisions(client: Client, call: int) -> list[int]:

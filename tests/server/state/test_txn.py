@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.status import error
+from coord._wire.error_mapping import error
 from coord._wire.statuses import FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
 from coord.server.state import txn

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coord.server.runtime.invariant import InvariantBroken
-from coord.server.storage.backend import FORMAT, FORMAT_KEY, Backend, Bucket
+from coord.server.storage.backend import FORMAT, FORMAT_KEY, Bucket, StorageBackend
 from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
 from coord.server.storage.files import RealFiles
 from coord.server.storage.flush import FlushJob
@@ -31,7 +31,7 @@ def _key(number: int) -> bytes:
     return number.to_bytes(8, "big")
 
 
-def _fill(backend: Backend, numbers: range, index: int) -> None:
+def _fill(backend: StorageBackend, numbers: range, index: int) -> None:
     for number in numbers:
         backend.put(KEY, _key(number), b"v%d" % number)
     backend.seal(index, 1)

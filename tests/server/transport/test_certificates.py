@@ -16,7 +16,7 @@ import pytest
 from coord.server.config.security import Security
 from coord.server.config.server_config import ServerConfig
 from coord.server.transport import names
-from coord.server.transport.certificates import CertificateError, Certificates, address_mismatch, matches_host
+from coord.server.transport.certificates import CertificateFileError, Certificates, address_mismatch, matches_host
 from coord.server.transport.expiry import CertificateExpiry
 from coord.server.transport.self_signed import add_certificates
 from tests.support.authority import Authority
@@ -158,21 +158,21 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 def test_a_key_that_does_not_match_the_certificate(authority: Authority) -> None:
     (cert, _), (_, key) = authority.issue("a"), authority.issue("b")
-    with pytest.raises(CertificateError, match="private key does not match public key"):
+    with pytest.raises(CertificateFileError, match="private key does not match public key"):
         Certificates(Security(str(cert), str(key))).server_context()
 
 
 @pytest.mark.parametrize(("row", "reason"), [("signed with SHA-1", "SHA-1"), ("RSA with 1024 bits", "too small")])
 def test_a_weak_certificate_is_reported_as_weak(tmp_path: Path, row: str, reason: str) -> None:
     cert = Chains(tmp_path).rows[row].cert
-    with pytest.raises(CertificateError, match=reason):
+    with pytest.raises(CertificateFileError, match=reason):
         Certificates(Security(str(cert.file), str(cert.key_file))).server_context()
 
 
 def test_an_invalid_certificate_file(authority: Authority, tmp_path: Path) -> None:
     (cert, key), wrong = authority.issue("a"), tmp_path / "ca.pem"
     wrong.write_text("-----BEGIN NOTHING-----")
-    with pytest.raises(CertificateError, match=r"ca\.pem: no PEM certificate"):
+    with pytest.raises(CertificateFileError, match=r"ca\.pem: no PEM certificate"):
         Certificates(Security(str(cert), str(key), trusted_ca_file=str(wrong))).server_context()
 
 
@@ -196,7 +196,7 @@ def test_nobody_else_can_read_the_directory_of_made_certificates(tmp_path: Path)
 
 
 def test_an_unreadable_revocation_list_is_refused_before_any_connection(authority: Authority) -> None:
-    with pytest.raises(CertificateError, match="no revocation list in DER format"):
+    with pytest.raises(CertificateFileError, match="no revocation list in DER format"):
         Certificates(Security(crl_file=str(authority.ca)))
 
 

@@ -20,7 +20,7 @@ from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport import grpc_calls
 from coord.server.transport.grpc_calls import _TOO_SLOW, BatchedCall, StreamCall
 from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Row, Table
+from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Route, Table
 from coord.server.transport.http2 import connection as http2
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.http2.stream import STREAM_WINDOW
@@ -43,7 +43,7 @@ class Bench(Client):
     """A client of a server with one handler, on the running loop."""
 
     def __init__(self, method: Any, handler: Any, **network: Any) -> None:
-        self.table = Table([Row(method, handler, batched=method is methods.LEASE_KEEP_ALIVE)])
+        self.table = Table([Route(method, handler, batched=method is methods.LEASE_KEEP_ALIVE)])
         self.path = method.path
         self.broken: list[BaseException] = []
         self.server = GrpcServer(
@@ -55,8 +55,8 @@ class Bench(Client):
     @property
     def codes(self) -> dict[int, int]:
         """Number of calls by status code."""
-        (row,) = self.table
-        return dict(row.metrics.codes)
+        (route,) = self.table
+        return dict(route.metrics.codes)
 
     def headers(self, *more: tuple[str, str]) -> list[tuple[str, str]]:
         return [*((name, self.path if name == ":path" else value) for name, value in HEADERS), *more]

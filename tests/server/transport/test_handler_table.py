@@ -12,7 +12,7 @@ import pytest
 
 from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
-from coord.server.transport.handler_table import ANONYMOUS, ClientDisconnected, Context, Row, Table, decode
+from coord.server.transport.handler_table import ANONYMOUS, ClientDisconnected, Context, Route, Table, decode
 from coord.server.transport.health import Health
 
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
@@ -49,11 +49,11 @@ class FakeStream:
 
 
 def answer_of(handler: Any, raw: bytes = PUT, *, call: FakeCall | None = None, **settings: Any) -> Any:
-    row = Row(methods.KV_PUT, handler)
-    table = Table([row])
+    route = Route(methods.KV_PUT, handler)
+    table = Table([route])
     for name, value in settings.items():
         setattr(table, name, value)
-    return table.unary(row)(call or FakeCall(), raw)
+    return table.unary(route)(call or FakeCall(), raw)
 
 
 def status_of(handler: Any, *args: Any, **settings: Any) -> Status:
@@ -70,7 +70,7 @@ def test_unknown_fields_of_a_request_are_discarded() -> None:
     """The nested groups here can be parsed, but not when they are nested one level deeper in a log entry."""
     groups = b"\xa3\x06" * 99 + b"\xa4\x06" * 99
     plain = rpc_pb2.PutRequest(key=b"k").SerializeToString()
-    assert decode(Row(methods.KV_PUT, never), plain + groups).SerializeToString() == plain
+    assert decode(Route(methods.KV_PUT, never), plain + groups).SerializeToString() == plain
 
 
 def test_calls_during_a_stop_get_a_status_that_is_safe_to_retry() -> None:
@@ -79,11 +79,11 @@ def test_calls_during_a_stop_get_a_status_that_is_safe_to_retry() -> None:
 
 def test_watches_during_a_stop_get_a_status_after_which_clients_reconnect() -> None:
     """After "no leader", etcd's Go client closes a watch permanently."""
-    row = Row(methods.WATCH, never)
-    table = Table([row])
+    route = Route(methods.WATCH, never)
+    table = Table([route])
     table.serving = False
     with pytest.raises(Refused) as caught:
-        asyncio.run(table.stream(row, Context(FakeCall()), None))
+        asyncio.run(table.stream(route, Context(FakeCall()), None))
     assert caught.value.status == statuses.STOPPED
 
 
@@ -105,24 +105,24 @@ def test_a_context_has_the_properties_of_its_call() -> None:
 
 
 def test_calls_are_counted_by_code() -> None:
-    row = Row(methods.KV_PUT, lambda ctx, request: b"")
-    table = Table([row])
-    table.unary(row)(FakeCall(), PUT)
-    table.record(row, statuses.OK, 0.01)
-    table.record(row, statuses.NOT_FOUND, 0.02)
-    assert row.metrics.started == 1
-    assert row.metrics.codes == {statuses.OK: 1, statuses.NOT_FOUND: 1}
-    assert row.metrics.seconds.count == 2
+    route = Route(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([route])
+    table.unary(route)(FakeCall(), PUT)
+    table.record(route, statuses.OK, 0.01)
+    table.record(route, statuses.NOT_FOUND, 0.02)
+    assert route.metrics.started == 1
+    assert route.metrics.codes == {statuses.OK: 1, statuses.NOT_FOUND: 1}
+    assert route.metrics.seconds.count == 2
 
 
 def test_slow_calls_are_logged_at_a_limited_rate(caplog: pytest.LogCaptureFixture) -> None:
-    row = Row(methods.KV_PUT, lambda ctx, request: b"")
-    table = Table([row], slow_seconds=0.3)
+    route = Route(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([route], slow_seconds=0.3)
     with patch("coord.server.transport.handler_table.monotonic", side_effect=[5.0, 5.01, 5.02, 5.03, 6.0]):
         for seconds in (0.1, 1, 1.1, 7, 1.2, 1.3):
-            table.record(row, statuses.OK, seconds)
+            table.record(route, statuses.OK, seconds)
     assert re.findall(r"[\d.]+ms", caplog.text) == ["1000.0ms", "7000.0ms", "1300.0ms"]
-    assert row.metrics.seconds.count == 6
+    assert route.metrics.seconds.count == 6
 
 
 def test_streams_are_counted_while_they_are_open() -> None:
@@ -132,15 +132,15 @@ def test_streams_are_counted_while_they_are_open() -> None:
         async def handler(ctx: Context, stream: Any) -> None:
             await release.wait()
 
-        row = Row(methods.WATCH, handler)
-        table = Table([row])
-        running = asyncio.create_task(table.stream(row, Context(FakeCall()), FakeStream()))
+        route = Route(methods.WATCH, handler)
+        table = Table([route])
+        running = asyncio.create_task(table.stream(route, Context(FakeCall()), FakeStream()))
         await asyncio.sleep(0)
         assert len(table._streams) == 1
         release.set()
         await running
         assert len(table._streams) == 0
-        assert row.metrics.codes == {statuses.OK: 1}
+        assert route.metrics.codes == {statuses.OK: 1}
 
     asyncio.run(scenario())
 
@@ -150,10 +150,10 @@ def test_all_open_streams_can_be_ended() -> None:
         async def handler(ctx: Context, stream: Any) -> None:
             await asyncio.Event().wait()
 
-        row = Row(methods.WATCH, handler)
-        table = Table([row])
+        route = Route(methods.WATCH, handler)
+        table = Table([route])
         contexts = [Context(FakeCall()) for _ in range(3)]
-        running = [asyncio.create_task(table.stream(row, ctx, FakeStream())) for ctx in contexts]
+        running = [asyncio.create_task(table.stream(route, ctx, FakeStream())) for ctx in contexts]
         for ctx, task in zip(contexts, running, strict=True):
             ctx.on_end(task.cancel)
         await asyncio.sleep(0)
@@ -171,10 +171,10 @@ def test_refused_streams_are_counted_by_code() -> None:
         async def handler(ctx: Context, stream: Any) -> None:
             raise Refused(statuses.LEASE_NOT_FOUND)
 
-        row = Row(methods.WATCH, handler)
+        route = Route(methods.WATCH, handler)
         with pytest.raises(Refused):
-            await Table([row]).stream(row, Context(FakeCall()), FakeStream())
-        assert row.metrics.codes == {statuses.NOT_FOUND: 1}
+            await Table([route]).stream(route, Context(FakeCall()), FakeStream())
+        assert route.metrics.codes == {statuses.NOT_FOUND: 1}
 
     asyncio.run(scenario())
 
@@ -187,39 +187,39 @@ def test_failed_streams_are_counted_by_code(ending: Exception, code: int) -> Non
         async def handler(ctx: Context, stream: Any) -> None:
             raise ending
 
-        row = Row(methods.WATCH, handler)
+        route = Route(methods.WATCH, handler)
         with pytest.raises(type(ending)):
-            await Table([row]).stream(row, Context(FakeCall()), FakeStream())
-        assert row.metrics.codes == {code: 1}
+            await Table([route]).stream(route, Context(FakeCall()), FakeStream())
+        assert route.metrics.codes == {code: 1}
 
     asyncio.run(scenario())
 
 
 def test_calls_are_counted_by_client_version() -> None:
-    row = Row(methods.KV_PUT, lambda ctx, request: b"")
-    table = Table([row])
+    route = Route(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([route])
     for metadata in ([("client-api-version", "3.5.1")], [("client-api-version", "3.5.1")], [("other", "x")], []):
-        table.unary(row)(FakeCall(*metadata), PUT)
+        table.unary(route)(FakeCall(*metadata), PUT)
     assert table.client_versions == {"3.5.1": 2, "unknown": 2}
 
 
 def test_the_number_of_counted_versions_is_limited() -> None:
-    row = Row(methods.KV_PUT, lambda ctx, request: b"")
-    table = Table([row])
+    route = Route(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([route])
     for number in range(300):
-        table.unary(row)(FakeCall(("client-api-version", f"v{number}")), PUT)
-    table.unary(row)(FakeCall(("client-api-version", "v0")), PUT)
+        table.unary(route)(FakeCall(("client-api-version", f"v{number}")), PUT)
+    table.unary(route)(FakeCall(("client-api-version", "v0")), PUT)
     assert table.client_versions["v0"] == 2
     assert table.client_versions["other"] == 200
     assert len(table.client_versions) <= 101
 
 
 def test_anonymous_callers_and_long_versions_add_no_metrics() -> None:
-    row = Row(methods.KV_PUT, lambda ctx, request: b"")
-    table = Table([row])
-    table.unary(row)(FakeCall(("client-api-version", "3" * 1000)), PUT)
-    table.authorizer = Mock(authorize=lambda ctx, row, request: None)
-    table.unary(row)(FakeCall(("client-api-version", "3.5")), PUT)
+    route = Route(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([route])
+    table.unary(route)(FakeCall(("client-api-version", "3" * 1000)), PUT)
+    table.authorizer = Mock(authorize=lambda ctx, route, request: None)
+    table.unary(route)(FakeCall(("client-api-version", "3.5")), PUT)
     assert table.client_versions == {"other": 2}
 
 
@@ -237,8 +237,8 @@ WATCH = "/grpc.health.v1.Health/Watch"
 def test_health_reports_whether_the_server_serves() -> None:
     async def scenario() -> None:
         health = Health()
-        table = Table(health.rows())
-        check = table.unary(table.rows[CHECK])
+        table = Table(health.routes())
+        check = table.unary(table.routes[CHECK])
         assert check(FakeCall(), b"") == b"\x08\x02"
         health.set_serving(True)
         assert check(FakeCall(), b"") == b"\x08\x01"
@@ -248,10 +248,10 @@ def test_health_reports_whether_the_server_serves() -> None:
 
 def test_health_is_available_during_a_stop_and_without_a_leader() -> None:
     async def scenario() -> None:
-        table = Table(Health().rows())
+        table = Table(Health().routes())
         table.serving = False
         table.leaderless = lambda: True
-        assert table.unary(table.rows[CHECK])(FakeCall(("hasleader", "true")), b"") == b"\x08\x02"
+        assert table.unary(table.routes[CHECK])(FakeCall(("hasleader", "true")), b"") == b"\x08\x02"
 
     asyncio.run(scenario())
 
@@ -259,16 +259,16 @@ def test_health_is_available_during_a_stop_and_without_a_leader() -> None:
 def test_health_can_be_watched() -> None:
     async def scenario() -> None:
         health = Health()
-        table = Table(health.rows())
-        row = table.rows[WATCH]
-        stream = FakeStream(decode(row, b""))
-        running = asyncio.create_task(table.stream(row, Context(FakeCall()), stream))
+        table = Table(health.routes())
+        route = table.routes[WATCH]
+        stream = FakeStream(decode(route, b""))
+        running = asyncio.create_task(table.stream(route, Context(FakeCall()), stream))
         for state in (True, True, False):
             await asyncio.sleep(0)
             health.set_serving(state)
         await asyncio.sleep(0)
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
-        assert stream.sent == [b"\x08\x02", b"\x08\x01", b"\x08\x02"]
+        assert [each.SerializeToString() for each in stream.sent] == [b"\x08\x02", b"\x08\x01", b"\x08\x02"]
 
     asyncio.run(scenario())

@@ -14,8 +14,8 @@ from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import STOPPED, USER_EMPTY, Refused, Status
 from coord.server.runtime.pending import Pending
 from coord.server.transport.gateway import Gateway
-from coord.server.transport.handler_table import Context, Row, Table
-from coord.server.transport.http1 import BodyTooLarge, Exchange, Handler, HttpConnection
+from coord.server.transport.handler_table import Context, Route, Table
+from coord.server.transport.http1 import BodyTooLarge, Handler, HttpConnection, HttpExchange
 from coord.server.transport.web import Access, web_handler
 
 Play = Callable[["Bench"], Awaitable[None]]
@@ -62,7 +62,7 @@ def play(handler: Handler, what: Play) -> None:
     asyncio.run(main())
 
 
-async def echo(exchange: Exchange) -> None:
+async def echo(exchange: HttpExchange) -> None:
     await exchange.respond(200, await exchange.read_all(1000))
 
 
@@ -91,7 +91,7 @@ def test_a_whole_response_arrives_in_one_piece() -> None:
 def test_a_large_body_is_refused_before_it_is_read() -> None:
     received = 0
 
-    async def handler(exchange: Exchange) -> None:
+    async def handler(exchange: HttpExchange) -> None:
         nonlocal received
         try:
             await exchange.read_all(1000)
@@ -111,7 +111,7 @@ def test_a_client_that_is_gone_cancels_its_request() -> None:
     """Otherwise it could still acquire a lock."""
     began, ended = asyncio.Event(), asyncio.Event()
 
-    async def handler(exchange: Exchange) -> None:
+    async def handler(exchange: HttpExchange) -> None:
         began.set()
         try:
             await asyncio.Event().wait()
@@ -130,7 +130,7 @@ def test_a_client_that_is_gone_cancels_its_request() -> None:
 def test_a_stopping_server_finishes_the_response() -> None:
     began, proceed = asyncio.Event(), asyncio.Event()
 
-    async def handler(exchange: Exchange) -> None:
+    async def handler(exchange: HttpExchange) -> None:
         began.set()
         await proceed.wait()
         await exchange.respond(200, b"done")
@@ -176,7 +176,7 @@ def test_a_body_in_many_parts_lets_others_have_their_turn() -> None:
 
         assert await longest_turn(send()) < 0.05
 
-    async def handler(exchange: Exchange) -> None:
+    async def handler(exchange: HttpExchange) -> None:
         assert len(await exchange.read_all(1 << 20)) == 20_000
         await exchange.respond(200)
 
@@ -196,7 +196,7 @@ def test_names_of_hosts_have_no_case() -> None:
 
 
 def gateway(table: Table) -> Handler:
-    def failed(row: Row, error: BaseException) -> Status:
+    def failed(route: Route, error: BaseException) -> Status:
         raise error
 
     return Gateway(table, receive_bytes_max=1000, handler_failed=failed).handle
@@ -214,7 +214,7 @@ def test_headers_become_metadata_and_a_deadline() -> None:
         assert status == b"HTTP/1.1 504 Gateway Timeout"
         assert answer == b'{"code":4,"message":"context deadline exceeded"}'
 
-    play(gateway(Table([Row(methods.KV_PUT, put)])), what)
+    play(gateway(Table([Route(methods.KV_PUT, put)])), what)
 
 
 def test_text_that_is_not_unicode_is_refused() -> None:
@@ -225,12 +225,12 @@ def test_text_that_is_not_unicode_is_refused() -> None:
             )
             assert (await bench.answer())[0] == b"HTTP/1.1 400 Bad Request"
 
-    play(gateway(Table([Row(methods.KV_RANGE, lambda ctx, request: request)])), what)
+    play(gateway(Table([Route(methods.KV_RANGE, lambda ctx, request: request)])), what)
 
 
 def test_a_large_request_is_converted_only_for_users() -> None:
     """Otherwise any client could tie up the conversion thread."""
-    table = Table([Row(each, Mock()) for each in (methods.KV_PUT, methods.AUTHENTICATE)])
+    table = Table([Route(each, Mock()) for each in (methods.KV_PUT, methods.AUTHENTICATE)])
     table.authorizer = Mock(authorize=Mock(side_effect=Refused(USER_EMPTY)))
 
     async def what(bench: Bench) -> None:
@@ -246,7 +246,7 @@ def test_a_stream_that_the_server_ends_has_the_reason_in_its_last_line() -> None
         await stream.send(rpc_pb2.WatchResponse(created=True))
         await asyncio.Event().wait()
 
-    table = Table([Row(methods.WATCH, watch)])
+    table = Table([Route(methods.WATCH, watch)])
 
     async def what(bench: Bench) -> None:
         bench.writer.write(b"POST /v3/watch HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -271,7 +271,7 @@ def test_a_large_request_of_a_stream_does_not_block_the_loop() -> None:
 
         assert await longest_turn(send()) < 0.05
 
-    play(gateway(Table([Row(methods.WATCH, watch)])), what)
+    play(gateway(Table([Route(methods.WATCH, watch)])), what)
 
 
 def test_a_medium_message_does_not_wait_for_a_large_one() -> None:

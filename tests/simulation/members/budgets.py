@@ -17,7 +17,7 @@ from unittest import mock
 
 import lmdb
 
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.bootstrap import LogSizes
 from coord.server.storage.lmdb_backend import LmdbBackend
 from tests.server.invariants import queue_bytes
@@ -65,7 +65,7 @@ QUEUE_BYTES: Final = {
 """Each limit, plus what the earlier queues may still pass on when it is reached."""
 
 
-def check_turn(member: Member, records: int) -> None:
+def check_turn(member: LocalMember, records: int) -> None:
     if records > RECORDS_PER_TURN:
         raise Violation(f"one turn of the loop handled {records} records")
     sizes = queue_bytes(member.replica)

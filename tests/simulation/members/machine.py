@@ -15,7 +15,7 @@ from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import Refused
 from coord.errors import CoordError
 from coord.server.config.server_config import ServerConfig
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.member.environment import Environment
 from coord.server.mvcc.records import revision_key
 from coord.server.server import Server
@@ -74,7 +74,7 @@ class Machine:
         )
 
     @property
-    def member(self) -> Member | None:
+    def member(self) -> LocalMember | None:
         """The member, once it serves clients."""
         return self._server._member if self.loop and self._server and self._server.started else None
 

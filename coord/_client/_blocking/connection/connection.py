@@ -17,13 +17,13 @@ from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
 from coord._client.http2 import dialing
 from coord._client.http2.dialing import IDLE_SECONDS, TIMED_OUT, Metadata
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_threads import Pool, RawStream, Waker
 from coord._client.settings import Settings
 from coord._core import events
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, acquire_lock, in_thread, mutex
-from coord._wire import methods, status, statuses
+from coord._wire import error_mapping, methods, statuses
 from coord._wire.methods import Method
 from coord._wire.statuses import Status
 from coord.errors import ClosedError
@@ -86,7 +86,7 @@ class Connection(_Owner):
             try:
                 # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 return call.read(self._attempt(attempts))
-            except Broken as failure:
+            except TransportError as failure:
                 self.core.failed(attempts, failure)
                 first = failure
             return call.read(self._retry(attempts, first))
@@ -138,7 +138,7 @@ class Connection(_Owner):
                 None if failover is None else failover.stop_connecting,
             )
             opened = pool.stream(method.path, message, until, metadata, waker, leave)
-        except Broken as failure:
+        except TransportError as failure:
             self.core.report(attempts, failure)
             attempts.give_up(failure, now())
         return Stream(self.core, attempts, opened, pool, failover)
@@ -161,7 +161,7 @@ class Connection(_Owner):
         """Send the request once and return the response message.
 
         Raises:
-            Broken: If no response message arrived.
+            TransportError: If no response message arrived.
         """
         core, call = self.core, attempts.call
         pool = self._pools.get(attempts.endpoint) or self._pool(attempts.endpoint)
@@ -177,7 +177,7 @@ class Connection(_Owner):
         core.answered(attempts, response)
         return response
 
-    def _retry(self, attempts: Attempts, first: Broken) -> Any:
+    def _retry(self, attempts: Attempts, first: TransportError) -> Any:
         """Repeat a call whose first attempt failed, until it gets a response.
 
         Raises:
@@ -194,7 +194,7 @@ class Connection(_Owner):
                 attempts.endpoint = self.core.endpoints.choose(now(), attempts.avoid)
             try:
                 return self._attempt(attempts)
-            except Broken as failure:
+            except TransportError as failure:
                 self.core.failed(attempts, failure)
                 raise
 
@@ -205,7 +205,7 @@ class Connection(_Owner):
             attempts.give_up(state.outcome.exception(), now())
 
         return tenacity.Retrying(
-            retry=tenacity.retry_if_exception_type(Broken),
+            retry=tenacity.retry_if_exception_type(TransportError),
             stop=lambda _: attempts.is_expired(now()),
             wait=lambda _: attempts.delay(now()),
             before_sleep=before_sleep,
@@ -213,11 +213,11 @@ class Connection(_Owner):
             retry_error_callback=give_up,
         )(attempt)
 
-    def _before_retry(self, attempts: Attempts, failure: Broken) -> None:
+    def _before_retry(self, attempts: Attempts, failure: TransportError) -> None:
         """Report the retry, and start the local server if it is unreachable."""
         if events.listeners:
             events.emit(events.CallRetried(attempts.call.method.name, attempts.endpoint.address, failure.status.text))
-        if not (failure.sent and status.row(failure.status).reached):
+        if not (failure.sent and error_mapping.lookup(failure.status).reached):
             self.revive(attempts.deadline)
 
     def _pool(self, endpoint: Endpoint) -> Pool:
@@ -237,7 +237,7 @@ class Connection(_Owner):
         """Check that the server responds before sending anything, on a new or an idle connection.
 
         Raises:
-            Broken: If the server does not respond.
+            TransportError: If the server does not respond.
         """
         if failover is not None and failover.earlier_answer() is not None:
             return
@@ -246,11 +246,13 @@ class Connection(_Owner):
             check = pool.call if failover is None else failover.check
             try:
                 answer = check(dialing.HEALTH_CHECK, b"", dialing.connect_deadline(until, pool.patient), ())
-            except Broken as failure:
+            except TransportError as failure:
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
-            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != status.NOT_TAKEN:
-                raise Broken(status.unreached(answer.text), sent=False)  # from a proxy that cannot reach the server
+            if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != error_mapping.NOT_TAKEN:
+                raise TransportError(
+                    error_mapping.unreached(answer.text), sent=False
+                )  # from a proxy that cannot reach the server
         self.core.worked(pool)
 
     def _exchange(
@@ -268,9 +270,11 @@ class Connection(_Owner):
         message, sent_at = request.SerializeToString(), now()
         try:
             answer = ask(method.path, message, until, token)
-            if answer is status.NOT_TAKEN:  # the server closed the connection first, for example at a request limit
+            if (
+                answer is error_mapping.NOT_TAKEN
+            ):  # the server closed the connection first, for example at a request limit
                 answer = ask(method.path, message, until, token)
-        except Broken as failure:
+        except TransportError as failure:
             pool.ready = False
             if failure.status is TIMED_OUT:
                 pool.failed(TIMED_OUT, sent_at)
@@ -289,7 +293,7 @@ class Connection(_Owner):
         if login.needed(now()):
             left = None if attempts.deadline is None else max(attempts.deadline - now(), 0.0)
             if not acquire_lock(self._login_lock, left):
-                raise Broken(status.CONNECT_TIMED_OUT, sent=False)
+                raise TransportError(error_mapping.CONNECT_TIMED_OUT, sent=False)
             try:
                 if login.needed(now()):
                     self._login(pool, self.core.until(attempts, CONNECT_SHARE))
@@ -302,7 +306,7 @@ class Connection(_Owner):
         """Fetch a token, or detect that authentication is disabled.
 
         Raises:
-            Broken: If another attempt may succeed. The call itself was not sent.
+            TransportError: If another attempt may succeed. The call itself was not sent.
             CoordError: If the credentials are wrong.
         """
         login = self.core.login
@@ -312,15 +316,15 @@ class Connection(_Owner):
             request = methods.AUTHENTICATE.request(name=login.user, password=password)
             try:
                 response = self._exchange(pool, methods.AUTHENTICATE, request, until, ())
-            except Broken as failure:
+            except TransportError as failure:
                 if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
                     continue
-                if status.row(failure.status).again:
+                if error_mapping.lookup(failure.status).retryable:
                     failure.sent = False
                     raise
                 if failure.status.text != statuses.AUTH_NOT_ENABLED.text:
                     where = pool.endpoint.address
-                    raise status.error(failure.status, write=False, endpoint=where, user=login.user) from None
+                    raise error_mapping.error(failure.status, write=False, endpoint=where, user=login.user) from None
                 login.not_enabled()
             else:
                 login.last_password = password
@@ -375,7 +379,7 @@ class Stream:
         """
         try:
             self._raw.send(message.SerializeToString())
-        except Broken as failure:
+        except TransportError as failure:
             self._fail(failure, broken_connection=True)
 
     def receive(self, until: float | None = None) -> Any:
@@ -393,7 +397,7 @@ class Stream:
             if isinstance(answer, Status) and not answer.code:
                 raise StreamEnded
             response = _parse(self.attempts.call.method, answer)
-        except Broken as failure:
+        except TransportError as failure:
             self._fail(failure, broken_connection=answer is None)
         self._core.heard()
         self._core.worked(self._pool)
@@ -415,7 +419,7 @@ class Stream:
         """Close the stream. Idempotent."""
         self._raw.cancel()
 
-    def _fail(self, failure: Broken, *, broken_connection: bool) -> NoReturn:
+    def _fail(self, failure: TransportError, *, broken_connection: bool) -> NoReturn:
         self.cancel()
         self._pool.ready = False
         if broken_connection:

@@ -12,7 +12,7 @@ from coord._client.connection.failover import POLL_SECONDS, STREAM_CHECK_SECONDS
 from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
 from coord._client.http2.dialing import CHECK_SECONDS, HEALTH_CHECK, SILENT, TIMED_OUT, Metadata
-from coord._client.http2.exchange import Broken
+from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_threads import OpenCall, Pool, RawStream
 from coord._core.clock import now
 from coord._wire import statuses
@@ -44,7 +44,7 @@ class Failover:
         it does at `until`. It stays open until the call's deadline, and its response counts for the later attempts.
 
         Raises:
-            Broken: If no response arrived.
+            TransportError: If no response arrived.
         """
         attempts = self._attempts
         if attempts.earlier and (answer := self.earlier_answer()) is not None:
@@ -53,7 +53,7 @@ class Failover:
         call = self._pool.begin(path, message, attempts.deadline, metadata, self.stop_connecting)
         try:
             return self._wait(call, math.inf if until is None or until == attempts.deadline else until, leaves)
-        except Broken as failure:
+        except TransportError as failure:
             if failure.status in (SILENT, TIMED_OUT) and not attempts.call.write:
                 attempts.earlier += (call,)
             raise
@@ -73,7 +73,7 @@ class Failover:
     def earlier_answer(self) -> bytes | None:
         """Return the response to an earlier attempt, if one has arrived."""
         for call in self._attempts.earlier:
-            with contextlib.suppress(Broken):  # its failure was reported when it was repeated
+            with contextlib.suppress(TransportError):  # its failure was reported when it was repeated
                 if isinstance(answer := call.wait(now()), bytes):
                     return answer
         return None
@@ -107,10 +107,10 @@ class Failover:
             if (answer := self.earlier_answer()) is not None:
                 break
             if now() >= until:
-                raise Broken(TIMED_OUT)
+                raise TransportError(TIMED_OUT)
             due = call.silent_at(CHECK_SECONDS, CHECK_SECONDS)
             if due <= now() and self._leave() and leaves:
-                raise Broken(SILENT)
+                raise TransportError(SILENT)
             # Thousands of calls may wait for an overloaded member, so each wakes up less often as it gets older.
             due = max(due, now() + (now() - began) / 8)
         return answer
@@ -118,6 +118,6 @@ class Failover:
     def _responds(self, endpoint: Endpoint) -> bool:
         try:
             answer = self._pool_of(endpoint).call(HEALTH_CHECK, b"", now() + CHECK_SECONDS, ())
-        except (Broken, CoordError):
+        except (TransportError, CoordError):
             return False
         return isinstance(answer, bytes) or answer.code != statuses.UNAVAILABLE

@@ -15,11 +15,11 @@ from coord._wire import rpc_pb2, statuses
 from coord._wire.statuses import Refused
 from coord.server.api.cluster import ClusterApi
 from coord.server.api.v2.keys import JSON, timestamp, to_json
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.runtime.metrics import Appends
 from coord.server.transport.gateway import HttpCall
 from coord.server.transport.handler_table import Context
-from coord.server.transport.http1 import BodyTooLarge, Exchange
+from coord.server.transport.http1 import BodyTooLarge, HttpExchange
 
 _MAX_BODY_BYTES: Final = 1 << 16
 _COUNTED_ACTIONS: Final = ("get", "set", "delete", "update", "create", "compareAndSwap", "compareAndDelete")
@@ -32,7 +32,7 @@ class HttpError(Exception):
         super().__init__(message)
         self.status = status
 
-    async def send(self, exchange: Exchange) -> None:
+    async def send(self, exchange: HttpExchange) -> None:
         """Send this error as the response."""
         await exchange.respond(self.status, to_json({"message": str(self)}), [JSON])
 
@@ -40,17 +40,17 @@ class HttpError(Exception):
 class MembersApi:
     """Serves /v2/members and /v2/machines."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: LocalMember) -> None:
         self._replica = member.replica
         self._members = member.state.members
         self._v3 = ClusterApi(member)
 
-    async def machines(self, exchange: Exchange) -> None:
+    async def machines(self, exchange: HttpExchange) -> None:
         """Respond with the client URLs of all members."""
         urls = sorted(url for member in self._members.list() for url in member.clientURLs)
         await exchange.respond(200, ", ".join(urls), [("Content-Type", "text/plain; charset=utf-8")])
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: HttpExchange) -> None:
         """List, add, update or remove members.
 
         Raises:
@@ -75,7 +75,7 @@ class MembersApi:
             raise HttpError(503, "During election")
         return _member_fields(leader)
 
-    async def _change(self, exchange: Exchange, name: str) -> None:
+    async def _change(self, exchange: HttpExchange, name: str) -> None:
         ctx = Context(HttpCall(exchange))
         if exchange.method == "POST":
             added = await self._v3.member_add(ctx, rpc_pb2.MemberAddRequest(peerURLs=await _peer_urls(exchange)))
@@ -102,7 +102,7 @@ class MembersApi:
                 return HttpError(400 if status.code == statuses.INVALID_ARGUMENT else 500, status.text)
 
 
-async def _peer_urls(exchange: Exchange) -> list[str]:
+async def _peer_urls(exchange: HttpExchange) -> list[str]:
     if exchange.content_type != "application/json":
         raise HttpError(415, f"Bad Content-Type {exchange.content_type}, accept application/json")
     try:
@@ -123,7 +123,7 @@ def _member_fields(member: rpc_pb2.Member) -> dict[str, Any]:
 class StatsApi:
     """Serves /v2/stats. All counters start at zero when the server starts."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: LocalMember) -> None:
         self._member = member
         self._replica = member.replica
         self._started = self._leader_since = time.time_ns()
@@ -132,7 +132,7 @@ class StatsApi:
     def _leader_changed(self) -> None:
         self._leader_since = time.time_ns()
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: HttpExchange) -> None:
         """Respond with statistics for this member, its followers, or the store.
 
         Raises:

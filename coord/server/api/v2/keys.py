@@ -23,7 +23,7 @@ from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.state.v2.history import Watcher
 from coord.server.state.v2.nodes import Code, V2Error
 from coord.server.state.v2.store import Listing
-from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
+from coord.server.transport.http1 import BodyTooLarge, Headers, HttpExchange
 
 JSON: Final = ("Content-Type", "application/json")
 
@@ -47,7 +47,7 @@ class KeysApi:
         self._replica = replica
         self._store = replica.state.v2
 
-    async def handle(self, exchange: Exchange, user: str) -> None:
+    async def handle(self, exchange: HttpExchange, user: str) -> None:
         """Handle a request from an authorized user.
 
         Raises:
@@ -62,21 +62,21 @@ class KeysApi:
         else:
             await self._get(exchange, request)
 
-    async def _write(self, exchange: Exchange, request: _Request, user: str) -> None:
+    async def _write(self, exchange: HttpExchange, request: _Request, user: str) -> None:
         event: V2Event = await self._replica.propose(user=user, v2=request.command)
         brief = request.no_value and exchange.method != "DELETE"
         text = to_json({"action": event.action}) + "\n" if brief else _event_json(event)
         status = 200 if event.HasField("prev_node") else 201
         await _send(exchange, status, self._headers(event.node.modified_index), [text])
 
-    async def _get(self, exchange: Exchange, request: _Request) -> None:
+    async def _get(self, exchange: HttpExchange, request: _Request) -> None:
         if request.quorum:
             await self._replica.wait_linearizable()
         steps = self._store.get_steps(request.command.key, recursive=request.command.recursive)
         node, listing, index = await self._replica.scheduler.start(steps, lane=self)
         await _send(exchange, 200, self._headers(index), _get_json(node, listing, time.time_ns()))
 
-    async def _wait(self, exchange: Exchange, request: _Request) -> None:
+    async def _wait(self, exchange: HttpExchange, request: _Request) -> None:
         """Send the next event, or all of them for a stream.
 
         A cancelled watcher leaves its response incomplete. That closes the connection, and clients fail over to another
@@ -136,7 +136,7 @@ class _Form(dict[str, str]):
         return text in TRUE
 
 
-async def _read_form(exchange: Exchange, max_bytes: int) -> _Form:
+async def _read_form(exchange: HttpExchange, max_bytes: int) -> _Form:
     """Parse the fields of the body and the query string. If a field is repeated, the first value wins."""
     text = exchange.target.partition("?")[2]
     if exchange.method in ("PUT", "POST") and exchange.content_type == "application/x-www-form-urlencoded":
@@ -199,14 +199,14 @@ def _action(method: str, exists: bool | None, *, compares: bool) -> str:
 # --- Responses
 
 
-async def send_error(exchange: Exchange, error: V2Error) -> None:
+async def send_error(exchange: HttpExchange, error: V2Error) -> None:
     """Send an error response."""
     number, status, message = error.code.value
     fields = _without_empty(errorCode=number, message=message, cause=error.cause) | {"index": error.index}
     await _send(exchange, status, [JSON, ("X-Etcd-Index", str(error.index))], [to_json(fields), "\n"])
 
 
-async def _send(exchange: Exchange, status: int, headers: Headers, parts: Iterable[str]) -> None:
+async def _send(exchange: HttpExchange, status: int, headers: Headers, parts: Iterable[str]) -> None:
     """Send a response. Long responses are chunked, and other requests are served between chunks."""
     chunk = b""
     for part in parts:

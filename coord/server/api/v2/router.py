@@ -16,11 +16,11 @@ from coord._wire.statuses import STOPPED, Refused
 from coord.server.api.credentials import Passwords
 from coord.server.api.v2.cluster import HttpError, MembersApi, StatsApi
 from coord.server.api.v2.keys import KeysApi, send_error
-from coord.server.local_member import Member
+from coord.server.local_member import LocalMember
 from coord.server.state.auth import ROOT
 from coord.server.state.v2.nodes import Code, V2Error
 from coord.server.transport.handler_table import Table
-from coord.server.transport.http1 import Exchange, Handler
+from coord.server.transport.http1 import Handler, HttpExchange
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, method_not_allowed, not_found
 
@@ -28,7 +28,7 @@ from coord.server.transport.web import PLAIN, method_not_allowed, not_found
 class V2Api:
     """The v2 API of one server."""
 
-    def __init__(self, member: Member, table: Table, passwords: Passwords) -> None:
+    def __init__(self, member: LocalMember, table: Table, passwords: Passwords) -> None:
         config = member.config
         self._table = table
         self._users = member.state.auth
@@ -37,7 +37,7 @@ class V2Api:
         self._cluster_id = ("X-Etcd-Cluster-Id", f"{member.identity.cluster_id:x}")
         self._keys, self._members, self._stats = KeysApi(member.replica), MembersApi(member), StatsApi(member)
 
-    async def handle(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: HttpExchange) -> None:
         """Handle a request."""
         if not self._enabled[self._users.enabled]:
             await exchange.respond(404, "404 page not found: the v2 API is off; --enable-v2 turns it on\n", PLAIN)
@@ -51,7 +51,7 @@ class V2Api:
         except Refused as refused:
             await send_error(exchange, V2Error(Code.RAFT_INTERNAL, refused.status.text))
 
-    async def _route(self, exchange: Exchange, user: str) -> None:
+    async def _route(self, exchange: HttpExchange, user: str) -> None:
         if not self._table.serving or self._table.out_of_service:
             raise Refused(STOPPED)
         clean = posixpath.normpath(exchange.path).rstrip("/") + ("/" if exchange.path.endswith("/") else "")
@@ -75,7 +75,7 @@ class V2Api:
             exchange.response_headers.append(self._cluster_id)
         return await handler(exchange)
 
-    async def _authenticate(self, exchange: Exchange) -> str:
+    async def _authenticate(self, exchange: HttpExchange) -> str:
         """Return the request's user, or an empty string if authentication is disabled."""
         if not self._users.enabled:
             return ""
@@ -95,7 +95,7 @@ def _basic_credentials(authorization: str) -> tuple[str, str]:
     return user, password
 
 
-async def _redirect(exchange: Exchange, path: str) -> None:
+async def _redirect(exchange: HttpExchange, path: str) -> None:
     """Redirect the client to the path without ``//``, ``.`` and ``..``, as Go's HTTP server does."""
     _, mark, query = exchange.target.partition("?")
     location = quote(path) + mark + query

@@ -8,7 +8,7 @@ from typing import Final
 
 from coord.server.state.entry_pb2 import V2Event
 from coord.server.state.v2.nodes import EVENT, INITIAL_INDEX, NODE, Code, V2Error, is_hidden, parents_of
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 HISTORY_EVENTS: Final = 1000
 HISTORY_BYTES: Final = 64 << 20
@@ -43,7 +43,7 @@ class History:
         last_index: The index of the last event.
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StorageBackend) -> None:
         self.last_index = INITIAL_INDEX
         self._backend = backend
         self._events: deque[V2Event] = deque()

@@ -23,7 +23,7 @@ from coord.server.runtime.steps import WAIT, Steps, sorted_steps
 from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.state.v2.history import History
 from coord.server.state.v2.nodes import NODE, Code, V2Error, is_hidden, parent_of, parents_of
-from coord.server.storage.backend import Backend, Bucket
+from coord.server.storage.backend import Bucket, StorageBackend
 
 EXPIRATIONS_PER_ENTRY: Final = 200
 _RECORD_BYTES: Final = 256
@@ -41,7 +41,7 @@ class V2Store:
         counts: Operation counts since the server started, by action and outcome.
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: StorageBackend) -> None:
         self.history = History(backend)
         self.counts: Counter[tuple[str, bool]] = Counter()
         self._backend = backend

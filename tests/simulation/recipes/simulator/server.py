@@ -13,7 +13,7 @@ from coord._client import calls
 from coord._core.keys import prefix_end
 from coord._core.model import EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult, WatchEvent
 from coord._core.ops import Join
-from coord._wire import convert, rpc_pb2, status
+from coord._wire import convert, error_mapping, rpc_pb2
 from coord._wire.statuses import Refused
 from coord.ops import Get, Put, Txn
 from coord.server.member.commands import VERSION
@@ -70,7 +70,7 @@ class SimServer:
         try:
             check_txn(call.request, MAX_TXN_OPS)
         except Refused as refused:
-            raise status.error(refused.status, write=call.write) from None
+            raise error_mapping.error(refused.status, write=call.write) from None
         return call.read(self._apply(Envelope(version=VERSION, txn=call.request), write=call.write))
 
     def range(self, request: Get) -> RangeResult:
@@ -82,7 +82,7 @@ class SimServer:
         try:
             answer = self.machine.range(convert.request(request))
         except Refused as refused:
-            raise status.error(refused.status, write=False) from None
+            raise error_mapping.error(refused.status, write=False) from None
         return convert.range_result(rpc_pb2.RangeResponse.FromString(answer))
 
     def grant(self, lease: int, ttl: int) -> LeaseGrant:
@@ -117,7 +117,7 @@ class SimServer:
         try:
             return self.machine.apply(envelope)
         except Refused as refused:
-            raise status.error(refused.status, write=write) from None
+            raise error_mapping.error(refused.status, write=write) from None
 
     def watch(self, request: rpc_pb2.WatchCreateRequest, wake: Callable[[], None]) -> WatchStream:
         """Open a watch stream with one watcher, with past events already queued."""

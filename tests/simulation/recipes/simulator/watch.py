@@ -84,7 +84,7 @@ class SimHub:
         """The simulated server is always responsive."""
         return 0.0
 
-    def trouble(self) -> CoordError | None:
+    def last_error(self) -> CoordError | None:
         """Simulated errors never persist."""
         return None
 

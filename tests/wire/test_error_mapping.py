@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from coord import errors
-from coord._wire import status, statuses
+from coord._wire import error_mapping, statuses
 from coord._wire.statuses import Status
 
 WITHOUT_EFFECT = [
@@ -18,8 +18,8 @@ WITHOUT_EFFECT = [
     statuses.TOO_MANY_REQUESTS,
     statuses.NOT_SUPPORTED_FOR_LEARNER,
     Status(statuses.UNAVAILABLE, statuses.NOT_SUPPORTED_FOR_LEARNER.text),
-    status.unreached("Connection refused"),
-    status.NOT_TAKEN,
+    error_mapping.unreached("Connection refused"),
+    error_mapping.NOT_TAKEN,
 ]
 
 UNKNOWN_OUTCOME = [
@@ -76,10 +76,10 @@ def ids(values: list[Status]) -> list[str]:
 
 @pytest.mark.parametrize("found", WITHOUT_EFFECT, ids=ids(WITHOUT_EFFECT))
 def test_failures_without_effect_can_be_repeated(found: Status) -> None:
-    row = status.row(found)
-    assert row.again
-    assert not row.open
-    made = status.error(found, write=True)
+    row = error_mapping.lookup(found)
+    assert row.retryable
+    assert not row.maybe_applied
+    made = error_mapping.error(found, write=True)
     assert isinstance(made, errors.Unavailable)
     assert made.retryable
     assert made.outcome_known
@@ -87,29 +87,29 @@ def test_failures_without_effect_can_be_repeated(found: Status) -> None:
 
 @pytest.mark.parametrize("found", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
 def test_writes_with_unknown_outcome(found: Status) -> None:
-    made = status.error(found, write=True)
+    made = error_mapping.error(found, write=True)
     assert type(made) is errors.OutcomeUnknown
     assert not made.outcome_known
     assert not made.retryable
     # If the request was not sent, the outcome is known.
-    assert status.error(found, write=True, sent=False).outcome_known
+    assert error_mapping.error(found, write=True, sent=False).outcome_known
 
 
 @pytest.mark.parametrize("found", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
 def test_reads_never_have_an_unknown_outcome(found: Status) -> None:
-    assert status.error(found, write=False).outcome_known
+    assert error_mapping.error(found, write=False).outcome_known
 
 
 @pytest.mark.parametrize(("found", "kind"), REFUSED, ids=ids([found for found, _ in REFUSED]))
 @pytest.mark.parametrize("write", [False, True])
 def test_refused_requests(found: Status, kind: type[errors.CoordError] | None, write: bool) -> None:
-    made = status.error(found, write=write, endpoint="a:1", attempts=3)
+    made = error_mapping.error(found, write=write, endpoint="a:1", attempts=3)
     assert type(made) is (kind or errors.RequestRefused)
     assert made.outcome_known
     assert not made.retryable
     assert (made.code, made.text, made.endpoint, made.attempts) == (*found, "a:1", 3)
     assert found.text in str(made)
-    assert not status.row(found).again
+    assert not error_mapping.lookup(found).retryable
 
 
 @pytest.mark.parametrize(
@@ -122,51 +122,51 @@ def test_refused_requests(found: Status, kind: type[errors.CoordError] | None, w
     ],
 )
 def test_invalid_tokens_cause_a_new_login(found: Status) -> None:
-    assert status.row(found).login
-    assert not status.row(found).open
+    assert error_mapping.lookup(found).login
+    assert not error_mapping.lookup(found).maybe_applied
 
 
 def test_wrong_password_does_not_cause_a_new_login() -> None:
-    assert not status.row(statuses.AUTH_FAILED).login
+    assert not error_mapping.lookup(statuses.AUTH_FAILED).login
 
 
 def test_timeouts() -> None:
-    assert type(status.error(Status(4, "Deadline Exceeded"), write=False)) is errors.CallTimeout
-    assert type(status.error(status.CONNECT_TIMED_OUT, write=True, sent=False)) is errors.CallTimeout
+    assert type(error_mapping.error(Status(4, "Deadline Exceeded"), write=False)) is errors.CallTimeout
+    assert type(error_mapping.error(error_mapping.CONNECT_TIMED_OUT, write=True, sent=False)) is errors.CallTimeout
 
 
 def test_only_failed_connections_count_as_not_reached() -> None:
-    not_reached = [found for found in [*WITHOUT_EFFECT, *UNKNOWN_OUTCOME] if not status.row(found).reached]
-    assert not_reached == [status.unreached("Connection refused")]
+    not_reached = [found for found in [*WITHOUT_EFFECT, *UNKNOWN_OUTCOME] if not error_mapping.lookup(found).reached]
+    assert not_reached == [error_mapping.unreached("Connection refused")]
 
 
 def test_failed_connection_names_endpoint_and_reason() -> None:
-    made = status.error(status.unreached("Connection refused"), write=True, endpoint="a:1")
+    made = error_mapping.error(error_mapping.unreached("Connection refused"), write=True, endpoint="a:1")
     assert str(made) == "cannot connect: Connection refused (a:1)"
 
 
 def test_certificate_errors_are_permanent() -> None:
-    for text in (status.NOT_TRUSTED, status.NOT_ACCEPTED):
+    for text in (error_mapping.NOT_TRUSTED, error_mapping.NOT_ACCEPTED):
         found = Status(statuses.UNAUTHENTICATED, f"{text}why")
-        assert type(status.error(found, write=True)) is errors.CertificateError
-        assert not status.row(found).again
+        assert type(error_mapping.error(found, write=True)) is errors.CertificateError
+        assert not error_mapping.lookup(found).retryable
 
 
 def test_every_declared_status_is_translated() -> None:
     """A new status in `coord._wire.statuses` must not fall through to "unknown outcome"."""
     for name, found in vars(statuses).items():
         if isinstance(found, Status) and found.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
-            assert not status.row(found).open, name
+            assert not error_mapping.lookup(found).maybe_applied, name
 
 
 def test_exceptions_of_the_server() -> None:
-    made = status.error(statuses.COMPACTED, write=False)
+    made = error_mapping.error(statuses.COMPACTED, write=False)
     assert isinstance(made, errors.Compacted)
     assert made.compact_revision == 0
 
 
 def test_errors_can_be_pickled() -> None:
-    made = status.error(statuses.NO_SPACE, write=True, endpoint="a:1", attempts=1)
+    made = error_mapping.error(statuses.NO_SPACE, write=True, endpoint="a:1", attempts=1)
     back = pickle.loads(pickle.dumps(made))
     assert type(back) is errors.SpaceExceeded
     assert back.facts == made.facts

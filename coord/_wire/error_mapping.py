@@ -17,34 +17,34 @@ from coord._wire.statuses import Status
 from coord.errors import RequestError
 
 
-class Row(NamedTuple):
+class ErrorMapping(NamedTuple):
     """The meaning of a gRPC status.
 
     Attributes:
         kind: The exception class to raise, unless `OutcomeUnknown` applies.
-        open: Whether the request may have been applied. If so, a write fails with `OutcomeUnknown`.
-        again: Whether the request may succeed if retried.
-        leave: Whether to use another endpoint and avoid this one for a while. Without `again`, the call fails if there
-            is no other endpoint.
+        maybe_applied: Whether the request may have been applied. If so, a write fails with `OutcomeUnknown`.
+        retryable: Whether the request may succeed if retried.
+        fail_over: Whether to use another endpoint and avoid this one for a while. Without `retryable`, the call
+            fails if there is no other endpoint.
         login: Whether the token is invalid. The client logs in again and retries.
         reached: False if connecting to the endpoint failed.
     """
 
     kind: type[RequestError]
-    open: bool = False
-    again: bool = False
-    leave: bool = False
+    maybe_applied: bool = False
+    retryable: bool = False
+    fail_over: bool = False
     login: bool = False
     reached: bool = True
 
 
-_REFUSED: Final = Row(errors.RequestRefused)
-_ELSEWHERE: Final = Row(errors.Unavailable, again=True, leave=True)
+_REFUSED: Final = ErrorMapping(errors.RequestRefused)
+_ELSEWHERE: Final = ErrorMapping(errors.Unavailable, retryable=True, fail_over=True)
 _UNREACHED: Final = _ELSEWHERE._replace(reached=False)
-_BROKEN: Final = Row(errors.Unavailable, open=True, again=True, leave=True)
-_TIMED_OUT: Final = Row(errors.CallTimeout, open=True, again=True, leave=True)
-_STALE_TOKEN: Final = Row(errors.AuthenticationFailed, login=True)
-_BUG: Final = Row(errors.RequestError, open=True, again=True)
+_INTERRUPTED: Final = ErrorMapping(errors.Unavailable, maybe_applied=True, retryable=True, fail_over=True)
+_TIMED_OUT: Final = ErrorMapping(errors.CallTimeout, maybe_applied=True, retryable=True, fail_over=True)
+_STALE_TOKEN: Final = ErrorMapping(errors.AuthenticationFailed, login=True)
+_BUG: Final = ErrorMapping(errors.RequestError, maybe_applied=True, retryable=True)
 
 _UNREACHED_TEXT: Final = "no connection: "
 
@@ -55,15 +55,15 @@ NOT_ACCEPTED: Final = "the server does not accept the client's certificate: "
 NOT_TAKEN: Final = Status(statuses.UNAVAILABLE, "the server did not process the request")
 """Created by the client if a GOAWAY frame excludes the request, or after RST_STREAM with REFUSED_STREAM."""
 
-_BY_TEXT: Final[dict[str, Row]] = {
-    statuses.COMPACTED.text: Row(errors.Compacted),
-    statuses.LEASE_NOT_FOUND.text: Row(errors.LeaseNotFound),
-    statuses.NO_SPACE.text: Row(errors.SpaceExceeded),
-    statuses.REQUEST_TOO_LARGE.text: Row(errors.RequestTooLarge),
-    statuses.PERMISSION_DENIED_STATUS.text: Row(errors.PermissionDenied),
-    "auth: permission denied": Row(errors.PermissionDenied),
-    statuses.AUTH_FAILED.text: Row(errors.AuthenticationFailed),
-    "auth: authentication failed, password was given for no password user": Row(errors.AuthenticationFailed),
+_BY_TEXT: Final[dict[str, ErrorMapping]] = {
+    statuses.COMPACTED.text: ErrorMapping(errors.Compacted),
+    statuses.LEASE_NOT_FOUND.text: ErrorMapping(errors.LeaseNotFound),
+    statuses.NO_SPACE.text: ErrorMapping(errors.SpaceExceeded),
+    statuses.REQUEST_TOO_LARGE.text: ErrorMapping(errors.RequestTooLarge),
+    statuses.PERMISSION_DENIED_STATUS.text: ErrorMapping(errors.PermissionDenied),
+    "auth: permission denied": ErrorMapping(errors.PermissionDenied),
+    statuses.AUTH_FAILED.text: ErrorMapping(errors.AuthenticationFailed),
+    "auth: authentication failed, password was given for no password user": ErrorMapping(errors.AuthenticationFailed),
     # The server returns these either before proposing a request, or at apply time in place of the operation.
     statuses.INVALID_AUTH_TOKEN.text: _STALE_TOKEN,
     statuses.AUTH_OLD_REVISION.text: _STALE_TOKEN,
@@ -73,58 +73,58 @@ _BY_TEXT: Final[dict[str, Row]] = {
     statuses.NO_LEADER.text: _ELSEWHERE,
     statuses.NOT_LEADER.text: _ELSEWHERE,
     "raft proposal dropped": _ELSEWHERE,
-    statuses.UNHEALTHY.text: Row(errors.Unavailable, again=True),
-    statuses.TOO_MANY_REQUESTS.text: Row(errors.Unavailable, again=True),
+    statuses.UNHEALTHY.text: ErrorMapping(errors.Unavailable, retryable=True),
+    statuses.TOO_MANY_REQUESTS.text: ErrorMapping(errors.Unavailable, retryable=True),
     statuses.NOT_SUPPORTED_FOR_LEARNER.text: _ELSEWHERE,
     # The request was proposed, and its entry may be committed.
-    statuses.LEADER_CHANGED.text: _BROKEN,
-    statuses.STOPPED.text: _BROKEN,
-    statuses.TIMED_OUT.text: _BROKEN,
-    statuses.TIMED_OUT_LEADER_FAIL.text: _BROKEN,
-    statuses.TIMED_OUT_CONNECTION_LOST.text: _BROKEN,
-    statuses.TIMED_OUT_APPLIED_INDEX.text: _BROKEN,
-    "etcdserver: request canceled": _BROKEN,
+    statuses.LEADER_CHANGED.text: _INTERRUPTED,
+    statuses.STOPPED.text: _INTERRUPTED,
+    statuses.TIMED_OUT.text: _INTERRUPTED,
+    statuses.TIMED_OUT_LEADER_FAIL.text: _INTERRUPTED,
+    statuses.TIMED_OUT_CONNECTION_LOST.text: _INTERRUPTED,
+    statuses.TIMED_OUT_APPLIED_INDEX.text: _INTERRUPTED,
+    "etcdserver: request canceled": _INTERRUPTED,
     "etcdserver: context deadline exceeded": _TIMED_OUT,
     "context deadline exceeded": _TIMED_OUT,
-    "context canceled": _BROKEN,
+    "context canceled": _INTERRUPTED,
     # etcd 3.4 and 3.5 send UNAVAILABLE, but retrying does not help.
-    "etcdserver: not capable": Row(errors.Unsupported),
+    "etcdserver: not capable": ErrorMapping(errors.Unsupported),
     NOT_TAKEN.text: _ELSEWHERE,
 }
 
-_BY_BEGINNING: Final[tuple[tuple[str, Row], ...]] = (
+_BY_PREFIX: Final[tuple[tuple[str, ErrorMapping], ...]] = (
     (_UNREACHED_TEXT, _UNREACHED),
-    (NOT_TRUSTED, Row(errors.CertificateError, leave=True)),
-    (NOT_ACCEPTED, Row(errors.CertificateError, leave=True)),
-    ("Received RST_STREAM", _BROKEN),
-    ("Received http2 header with status: 413", Row(errors.RequestTooLarge)),  # from a proxy
-    ("grpc: received message larger than max", Row(errors.RequestTooLarge)),
-    ("grpc: trying to send message larger than max", Row(errors.RequestTooLarge)),
-    ("Received message larger than max", Row(errors.RequestTooLarge)),
-    ("SERVER: Received message larger than max", Row(errors.RequestTooLarge)),
-    ("Exception deserializing response", Row(errors.RequestError, open=True)),
+    (NOT_TRUSTED, ErrorMapping(errors.CertificateError, fail_over=True)),
+    (NOT_ACCEPTED, ErrorMapping(errors.CertificateError, fail_over=True)),
+    ("Received RST_STREAM", _INTERRUPTED),
+    ("Received http2 header with status: 413", ErrorMapping(errors.RequestTooLarge)),  # from a proxy
+    ("grpc: received message larger than max", ErrorMapping(errors.RequestTooLarge)),
+    ("grpc: trying to send message larger than max", ErrorMapping(errors.RequestTooLarge)),
+    ("Received message larger than max", ErrorMapping(errors.RequestTooLarge)),
+    ("SERVER: Received message larger than max", ErrorMapping(errors.RequestTooLarge)),
+    ("Exception deserializing response", ErrorMapping(errors.RequestError, maybe_applied=True)),
 )
 
 # Messages with these prefixes come from the server itself, so the request was rejected and had no effect.
 _SERVER_MESSAGES: Final = ("etcdserver:", "auth:", "bcrypt:", "mvcc:", "lease", "election:", "lock:", "raft")
 
-_BY_CODE: Final[dict[int, Row]] = {
-    statuses.CANCELLED: _BROKEN,
-    statuses.UNKNOWN: Row(errors.RequestRefused, open=True),
+_BY_CODE: Final[dict[int, ErrorMapping]] = {
+    statuses.CANCELLED: _INTERRUPTED,
+    statuses.UNKNOWN: ErrorMapping(errors.RequestRefused, maybe_applied=True),
     statuses.INVALID_ARGUMENT: _REFUSED,
     statuses.DEADLINE_EXCEEDED: _TIMED_OUT,
     statuses.NOT_FOUND: _REFUSED,
     statuses.ALREADY_EXISTS: _REFUSED,
-    statuses.PERMISSION_DENIED: Row(errors.PermissionDenied),
+    statuses.PERMISSION_DENIED: ErrorMapping(errors.PermissionDenied),
     statuses.RESOURCE_EXHAUSTED: _REFUSED,
     statuses.FAILED_PRECONDITION: _REFUSED,
     statuses.ABORTED: _REFUSED,
     statuses.OUT_OF_RANGE: _REFUSED,
-    statuses.UNIMPLEMENTED: Row(errors.Unsupported),
+    statuses.UNIMPLEMENTED: ErrorMapping(errors.Unsupported),
     statuses.INTERNAL: _BUG,
-    statuses.UNAVAILABLE: _BROKEN,
+    statuses.UNAVAILABLE: _INTERRUPTED,
     statuses.DATA_LOSS: _REFUSED,
-    statuses.UNAUTHENTICATED: Row(errors.AuthenticationFailed),
+    statuses.UNAUTHENTICATED: ErrorMapping(errors.AuthenticationFailed),
 }
 
 CONNECT_TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "the connection was not established in time")
@@ -136,13 +136,13 @@ def unreached(reason: str) -> Status:
     return Status(statuses.UNAVAILABLE, _UNREACHED_TEXT + reason)
 
 
-def row(status: Status) -> Row:
+def lookup(status: Status) -> ErrorMapping:
     """Return the meaning of a status."""
     found = _BY_TEXT.get(status.text)
     if found is not None:
         return found
-    for beginning, meaning in _BY_BEGINNING:
-        if status.text.startswith(beginning):
+    for prefix, meaning in _BY_PREFIX:
+        if status.text.startswith(prefix):
             return meaning
     if status.code == statuses.UNKNOWN and status.text.startswith(_SERVER_MESSAGES):
         return _REFUSED
@@ -158,13 +158,13 @@ def error(status: Status, *, write: bool, sent: bool = True, **facts: Any) -> Re
         sent: False if the request definitely did not reach the server.
         facts: Attributes of the error, such as `endpoint` and `attempts`.
     """
-    meaning = row(status)
+    meaning = lookup(status)
     text = status.text or f"gRPC code {status.code}"
     if not meaning.reached:
         text = f"cannot connect: {text.removeprefix(_UNREACHED_TEXT)}"
     facts = {"code": status.code, "text": status.text, **facts}
     where = f" ({facts['endpoint']})" if facts.get("endpoint") else ""
-    if write and sent and meaning.open:
+    if write and sent and meaning.maybe_applied:
         return errors.OutcomeUnknown(f"a write may or may not have taken effect: {text}{where}", **facts)
     if meaning.kind is errors.Compacted:
         facts.setdefault("compact_revision", 0)
