@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import coord
-from tests.e2e.console.support import PAGES, launch_browser, sample_data, serve
+from tests.e2e.console.support import all_pages, launch_browser, sample_data, serve
 from tests.support.servers import ServerProcess
 
 VARIANTS = (("light", "light", 1280), ("dark", "dark", 1280), ("narrow", "light", 420))
@@ -27,7 +27,7 @@ def main(directory: Path) -> None:
                 for _ in range(3):
                     client.queue("thumbnails").put("resize")
                 page.wait_for_timeout(1000)
-            for name, path in (*PAGES.items(), ("break", "locks")):
+            for name, path in (*all_pages(client).items(), ("break", "locks")):
                 page.goto(url.partition("?")[0] + path)
                 page.get_by_text("Live", exact=True).wait_for()
                 if name == "break":

@@ -17,8 +17,9 @@ from coord.console.cache import ReadCache
 from coord.console.charts import Sample
 from coord.console.feed import Feed
 from coord.console.masking import clip
+from coord.console.replays import Replays
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied, RequestRefused, Unsupported, UsageError
-from coord.types import Header, Inventory, ServerStatus
+from coord.types import Header, Inventory, ProcessInfo, ServerStatus
 
 SAMPLE_INTERVAL: Final = 2.0
 SAMPLES: Final = 150
@@ -42,13 +43,16 @@ class Account:
         depths: Recent numbers of unfinished jobs, by queue.
     """
 
-    def __init__(self, user: str | None, options: Mapping[str, Any], *, check_auth: bool) -> None:
+    def __init__(
+        self, user: str | None, options: Mapping[str, Any], *, check_auth: bool, replay_turn: asyncio.Lock
+    ) -> None:
         self.user = user
         self.client, self.blocking_client = aio.Client(**options), Client(**options)
         self.ended, self.last_contact = False, time.time()
         self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}
         self._check_auth = partial(_has_users, self.client, options) if check_auth else None
         self.cache, self.feed = ReadCache(), Feed(self.client, user)
+        self.replays = Replays(self.client, self.feed, replay_turn)
         self.status = ServerStatus(Header())
         self.ticks = 0
         self.rates: deque[Sample] = deque(maxlen=SAMPLES)
@@ -87,6 +91,12 @@ class Account:
         """Return the names of all objects, or None if they are still being read."""
         version = self.feed.version(b"services", b"queues", b"every", b"config")
         return await self.cache.get("inventory", lambda: self.client.inventory(locks=False, timeout=60), version)
+
+    async def processes(self) -> dict[int, ProcessInfo]:
+        """Return the process behind each session lease, as far as it is known."""
+        if self.problem:  # pages that need only the watch stay available during an outage
+            return {}
+        return await self.cache.get("processes", self.client.processes, self.feed.version(b"processes")) or {}
 
     async def _sample(self) -> None:
         """Check the connection and record the values of the charts, until cancelled."""
@@ -128,6 +138,7 @@ class Account:
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
+        await self.replays.close()
         await self.cache.close()
         await self.client.close()
         await asyncio.to_thread(self.blocking_client.close)
@@ -147,6 +158,7 @@ class Accounts:
     def __init__(self, options: Mapping[str, Any], *, require_users: bool) -> None:
         self._options, self._require_users = options, require_users
         self.has_credentials = True
+        self._replay_turn = asyncio.Lock()
         self._salt = secrets.token_bytes(16)
         self._open: dict[tuple[str | None, bytes], Account] = {}
 
@@ -209,7 +221,7 @@ class Accounts:
         options = {**self._options, **({} if password is None else {"user": user, "password": password})}
         # Once authentication is turned on, a client without a token would silently act as its certificate's user.
         check_auth = self._require_users or self.has_credentials
-        account = self._open[key] = Account(user, options, check_auth=check_auth)
+        account = self._open[key] = Account(user, options, check_auth=check_auth, replay_turn=self._replay_turn)
         if previous is not None:
             await previous.close()
         return account

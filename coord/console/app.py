@@ -19,14 +19,15 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from coord.console import charts
+from coord import HistoryFile
+from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
 from coord.console.commands import connection_options
 from coord.console.formatting import FILTERS, decode_params, encode_params
 from coord.console.masking import MASK, Values, clip
 from coord.console.page import Action, PageRequest, View, audit_log
-from coord.console.pages import cluster, config, keys, locks, overview, queues, services
+from coord.console.pages import cluster, config, history, keys, locks, overview, queues, services
 from coord.console.security import (
     LOGIN_WINDOW,
     LOOPBACK_HOSTS,
@@ -49,7 +50,7 @@ from coord.errors import (
 )
 from coord.types import Tls
 
-_SECTIONS: Final = (overview, services, locks, queues, config, keys, cluster)
+_SECTIONS: Final = (overview, history, services, locks, queues, config, keys, cluster)
 VIEWS: Final[dict[str, View]] = {path: view for section in _SECTIONS for path, view in section.VIEWS.items()}
 ACTIONS: Final[dict[str, Action]] = {
     f"actions/{name}": action
@@ -76,6 +77,7 @@ class Console:
         tls: Certificates for https endpoints.
         write: Allow changes.
         show_values: Start each session with "Show values" turned on.
+        history: A file from ``coord history record``. Only users who may read the whole namespace see it.
         token: The secret that a browser must present once, as ``?token=...``. Random by default.
         allowed_hosts: The host names, without ports, under which the console may be reached.
         public_url: The URL that browsers use, if there is a proxy. Its host is allowed, and no other Origin.
@@ -94,6 +96,7 @@ class Console:
         tls: Tls | None = None,
         write: bool = False,
         show_values: bool = False,
+        history: str | os.PathLike[str] | None = None,
         token: str | None = None,
         allowed_hosts: Collection[str] = LOOPBACK_HOSTS,
         public_url: str | None = None,
@@ -104,6 +107,7 @@ class Console:
         if len(self.token) < _MIN_TOKEN_LENGTH:
             raise UsageError(f"token must have at least {_MIN_TOKEN_LENGTH} characters")
         self._write = write
+        self._history = None if history is None else HistoryFile(history)
         self._show_values = show_values
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
         self.public_url = None if public_url is None else normalize_url(public_url)
@@ -200,6 +204,7 @@ class Console:
                 audit_log.info("%r from %s: logged in with the certificate", session.account.user, _peer(request))
         values = Values(session.account.feed.schemas, session.show_values, session.revealed)
         page = PageRequest(session.account, params, _base(request), path, _peer(request), values)
+        page = replace(page, is_refresh="x-refresh" in request.headers, history_file=self._history)
         if request.method == "POST" and path == "values":
             _set_visibility(session, page)
             return self._redirect(request, session, session.target)
@@ -347,7 +352,7 @@ def _compile_templates() -> dict[str, jinja2.Template]:
         loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True, auto_reload=False
     )
     environment.filters.update(FILTERS)
-    environment.globals.update(MASK=MASK, charts=charts)
+    environment.globals.update(MASK=MASK, charts=charts, times=times)
     return {name: environment.get_template(name) for name in environment.list_templates()}
 
 

@@ -91,6 +91,11 @@ def who(contender: Contender) -> str:
     return process(contender.owner) or f"lease {contender.lease:x}"
 
 
+def sentence(text: str, limit: int = 400) -> str:
+    """Format a text from the history. It may quote a leader's value, which can be an address with a password."""
+    return clip(" ".join(address(word, limit) for word in text.split(" ")[:limit]), limit)
+
+
 def pretty(text: str) -> str:
     """Indent a JSON object or array, unless that would alter a number or drop a duplicate field."""
     try:
@@ -113,6 +118,7 @@ FILTERS: Final[dict[str, Any]] = {
     "pretty": pretty,
     "process": process,
     "schedule": schedule,
+    "sentence": sentence,
     "size": size,
     "when": when,
     "who": who,

@@ -4,10 +4,12 @@ import random
 import sys
 import threading
 import time
+from contextlib import suppress
 
 from pydantic import BaseModel, Field
 
 import coord
+from coord.errors import ClosedError, LeaseLost
 
 
 class Settings(BaseModel):
@@ -17,8 +19,8 @@ class Settings(BaseModel):
 
 
 def lead() -> None:
-    """Wait to be elected, and stay the leader."""
-    with coord.election("billing-leader").lead(name) as leader:
+    """Wait to be elected, and stay the leader until the process exits."""
+    with suppress(ClosedError, LeaseLost), coord.election("billing-leader").lead(name) as leader:
         leader.lost.wait()
 
 
@@ -29,5 +31,5 @@ with coord.register("billing", address, id=name), coord.config("/shop/", Setting
     threading.Thread(target=lead, name=name, daemon=True).start()
     while True:
         with coord.lock("invoices"):
-            time.sleep(random.uniform(1, 2))
-        time.sleep(random.uniform(0.5, 2))
+            time.sleep(random.uniform(2, 3))
+        time.sleep(random.uniform(1, 2))

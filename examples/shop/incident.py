@@ -54,7 +54,7 @@ def stage(stack: ExitStack) -> None:
 
     wait_until(lambda: holds_invoices(leader.pid))
     leader.send_signal(signal.SIGSTOP)
-    time.sleep(3)
+    time.sleep(4)
     stuck = time.strftime("%H:%M:%S")
     time.sleep(3)
     leader.kill()

@@ -39,6 +39,7 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
         "committed": max((status.raft_index for _, status in members or () if status), default=0),
         "alarms": await _alarms(client),
         "leases": leases,
+        "processes": await account.processes(),
     }
 
 

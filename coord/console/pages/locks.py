@@ -9,6 +9,7 @@ from coord.console.commands import Command
 from coord.console.formatting import duration, plural, who
 from coord.console.masking import clip
 from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt
+from coord.console.pages.history import lock_history
 from coord.errors import LeaseNotFound, PermissionDenied
 
 
@@ -26,6 +27,7 @@ async def locks(page: PageRequest) -> dict[str, Any]:
     return {
         "locks": page.paginate(found),
         "stuck": stuck,
+        "processes": await page.account.processes(),
         "cycles": index.cycles,
         "complete": index.complete,
         "diagram": wait_diagram(found, {wait.waiter.key for wait in waits}),
@@ -33,7 +35,7 @@ async def locks(page: PageRequest) -> dict[str, Any]:
 
 
 async def lock(page: PageRequest) -> dict[str, Any]:
-    """Show the queue of one lock."""
+    """Show the queue of one lock, and its history."""
     index = page.account.feed.locks
     name, kind = page.text("name"), page.text("kind")
     found = next((each for each in index.graph.locks if each.name == name and kind in ("", each.kind)), None)
@@ -46,6 +48,8 @@ async def lock(page: PageRequest) -> dict[str, Any]:
         "cycles": cycles,
         "complete": index.complete,
         "diagram": wait_diagram([each for each in index.graph.locks if each.name in related], deadlocked),
+        "processes": await page.account.processes(),
+        **await lock_history(page, {each.create_revision for each in found.contenders} if found else ()),
     }
 
 

@@ -66,6 +66,7 @@ async def queue(page: PageRequest) -> dict[str, Any]:
         "depths": depths,
         "active": None if active is None else page.paginate(active, "active", 20),
         "dead": None if dead is None else page.paginate(dead[::-1], "dead", 20),
+        "processes": await page.account.processes(),
         "waiting": waiting,
         "delayed": delayed,
     }
@@ -79,7 +80,8 @@ async def queue_job(page: PageRequest) -> dict[str, Any]:
         found = await page.client.queue(name).job(job_id, timeout=60)
         return [found] if found else []
 
-    return {"jobs": await page.account.cache.get(("job", name, job_id), read, page.account.feed.version(b"queues"))}
+    jobs = await page.account.cache.get(("job", name, job_id), read, page.account.feed.version(b"queues"))
+    return {"jobs": jobs, "processes": await page.account.processes()}
 
 
 async def job(page: PageRequest) -> dict[str, Any]:

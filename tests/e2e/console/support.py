@@ -19,10 +19,12 @@ HTML = b"\"'></textarea><img src=x onerror=hacked=1><script>hacked=1</script>"
 
 PAGES = {
     "overview": "",
+    "history": "history",
     "services": "services",
     "service": "service?name=checkout",
     "locks": "locks",
     "lock": "lock?name=ledger",
+    "election": "lock?name=scheduler",
     "queues": "queues",
     "queue": "queue?name=mail",
     "job": "job?name=backup",
@@ -67,11 +69,17 @@ def contend(client: coord.Client, lease: int, name: str, host: str, pid: int, ta
     client.put(f"{name}/{lease:x}-1", json.dumps(owner), lease=lease)
 
 
-def add_dead_job(client: coord.Client, name: str, item: str | bytes, reason: str) -> None:
+def add_dead_job(client: coord.Client, name: str, item: str | bytes, reason: str) -> str:
     queue = client.queue(name, max_attempts=1)
-    queue.put(item)
+    job_id = queue.put(item)
     with suppress(ConnectionError), queue.take():
         raise ConnectionError(reason)
+    return job_id
+
+
+def all_pages(client: coord.Client) -> dict[str, str]:
+    """Return `PAGES` and the page of a job, whose ID is not known before `sample_data` has run."""
+    return PAGES | {"queue-job": f"queue-job?name=mail&id={client.queue('mail').dead()[0].id}"}
 
 
 @contextmanager
@@ -125,14 +133,17 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
         quoted = quote(name, safe="")
         owner = {"host": text, "task": text, "pid": 10**30, "since": float("inf")}
         run = {"outcome": "failed", "by": owner, "began": -1e99, "ended": float("nan"), "error": text}
-        add_dead_job(client, name, value, text)
+        dead = add_dead_job(client, name, value, text)
         client.config(name).update_stored({"field": text})
+        report = {"name": text, "error": text, "schema": text, "kept": [text], "revision": 1, "rejected": 10**30}
         records: dict[str | bytes, str | bytes] = {
             b"raw/" + raw: value,
             b"%s/%x-1" % (raw, lease): json.dumps(owner),
             b"%s/%x-2" % (raw, lease): value,
             f"coord/services/{quoted}/a": json.dumps({"address": text, "zone": text, "metadata": {text: text}}),
             f"coord/every/{quoted}/runs/{1:016}": json.dumps(run | {"tries": 1, "fence": 1, "place": ""}),
+            f"coord/config-status/{quote(name.rstrip('/') + '/', safe='')}/a": json.dumps(report),
+            f"coord/processes/{lease:x}": json.dumps({"host": text, "pid": 10**30, "started": 1e99}),
             f"coord/semaphores/{quoted}/places/{lease:x}-1": value,
         }
         for key, stored in records.items():
@@ -147,7 +158,8 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
             client.put("coord/" + record, value[:50_000])
         for recipe in (b"services", b"queues", b"every", b"config"):
             client.put(b"coord/%s/%s/x" % (recipe, raw), value[:100])
-        paths += [f"{page}?name={quoted}" for page in ("service", "lock", "queue", "job", "config")]
+        paths += [f"{page}?name={quoted}" for page in ("service", "lock", "queue", "job", "config", "history")]
+        paths += [f"queue-job?name={quoted}&id={dead}", f"history?since={quote(raw)}&q={quote(raw)}&group={quoted}"]
         paths += [f"keys?key=raw/{quote(raw)}", f"tail?q={quote(raw)}", f"actions/revoke?lease={lease:x}&lock={quoted}"]
         paths += [f"actions/edit-field?name={quoted}&field=field", f"actions/save-field?name={quoted}&field=raw"]
     return paths

@@ -18,8 +18,8 @@ from playwright.sync_api import Browser, Page, expect
 import coord
 from tests.e2e.console.support import (
     HTML,
-    PAGES,
     add_dead_job,
+    all_pages,
     contend,
     hostile_data,
     launch_browser,
@@ -75,6 +75,12 @@ def visit(browser: Browser):
 
 def press(page: Page, label: str) -> None:
     page.locator("dialog[open]").get_by_role("button", name=label).click()
+
+
+def load(page: Page, url: str) -> None:
+    """Open a page once its data has loaded."""
+    until(lambda: "Loading…" not in page.request.get(url).text(), f"{url} has loaded")
+    page.goto(url)
 
 
 def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, client, visit):
@@ -197,7 +203,7 @@ def test_twenty_visible_tabs_stay_live(sample, visit):
 def test_the_tail_can_be_filtered_and_paused_with_the_keyboard(sample, visit):
     url, client = sample
     page = visit(url, "")
-    page.keyboard.press("7")
+    page.keyboard.press("8")
     page.wait_for_url("**/tail")
     page.keyboard.press("/")
     page.keyboard.insert_text("typed/")
@@ -249,13 +255,13 @@ def test_pages_are_accessible_and_run_no_stored_script(sample, visit):
         found += page.evaluate(run, {"runOnly": ["color-contrast"]})
         assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
 
-    for path in PAGES.values():
-        page.goto(root + path + "?q=discount" * (path == "tail"))
+    for path in all_pages(client).values():
+        load(page, root + path + "?q=discount" * (path == "tail") + "?group=members" * (path == "history"))
         check_accessibility()
     page.goto(root + "locks")
     page.get_by_role("button", name="Break").first.click()
     expect(page.locator("dialog[open]")).to_be_visible()
     check_accessibility()
     for path in hostile_data(client, [HTML]):
-        page.goto(root + path)
+        load(page, root + path)
         assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0

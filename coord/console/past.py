@@ -1,0 +1,115 @@
+"""Finds the history that a page shows: in the recorded file if there is one, or else in a replay."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Generic, TypeVar
+
+from coord import HistoryFile
+from coord.console.page import PageRequest
+from coord.console.replays import Replay
+from coord.console.times import parse_time
+from coord.errors import PermissionDenied, UsageError
+from coord.types import EventHistory, HistoryEvent
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Past(Generic[T]):
+    """The history in the time range of a page, or the reason why there is none.
+
+    Attributes:
+        history: None while it is loading, or if there is a `problem`.
+        derived: What the page has computed from it.
+        since: The start of the time range, if it has one.
+        until: Its end.
+        recorded: Whether it comes from the file, which may end before the present.
+        percent: The progress of the replay; None while it waits for another one.
+        problem: A sentence for the user.
+    """
+
+    history: EventHistory | None = None
+    derived: T | None = None
+    since: float | None = None
+    until: float | None = None
+    recorded: bool = False
+    percent: int | None = 0
+    problem: str = ""
+
+
+async def load(page: PageRequest, name: str | None, derive: Callable[[EventHistory], T]) -> Past[T]:
+    """Return the history of a name, or of everything. `derive` runs in a thread, as there may be many events."""
+    try:
+        since, until = parse_time(page.text("since")), parse_time(page.text("until"))
+        if since is not None and until is not None and since > until:
+            raise UsageError("the time range ends before it begins")
+        if page.recording is not None and page.text("source") != "store":
+            return await _from_file(page, page.recording, name, Past(since=since, until=until, recorded=True), derive)
+        return await _from_store(page, name, Past(since=since, until=until), derive)
+    except UsageError as error:
+        return Past(problem=f"The history cannot be shown: {error}.")
+
+
+async def _from_file(
+    page: PageRequest, file: HistoryFile, name: str | None, past: Past[T], derive: Callable[[EventHistory], T]
+) -> Past[T]:
+    known = page.account.status.header  # it is still available during an outage
+    header = known if known.cluster_id else (await page.client.range(b"coord", count_only=True)).header
+    source = header.cluster_id, page.client.namespace
+
+    def read() -> Past[T]:
+        history = file.read(name, since=past.since, until=past.until)
+        if (history.cluster_id, history.namespace) != source:
+            raise UsageError("the recording belongs to another cluster or namespace")
+        return replace(past, history=history, derived=derive(history))
+
+    return await _shared(page, read, page.account.ticks) or past
+
+
+async def _from_store(
+    page: PageRequest, name: str | None, past: Past[T], derive: Callable[[EventHistory], T]
+) -> Past[T]:
+    if (replay := await _replay(page, name)) is None:
+        return Past(problem="This history is not loaded. Reload the page while the cluster is available.")
+    if isinstance(replay.error, PermissionDenied):
+        advice = "Enter the name of an object that you may read." if name is None else ""
+        return Past(problem=f"You may not read all keys of this history. {advice}")
+    if replay.error is not None:
+        return Past(problem=f"The replay failed: {replay.error}. Reload the page to try again.")
+    if (whole := replay.history) is None:
+        return Past(percent=replay.percent)
+    general = None if name is None or page.account.feed.restricted else await _replay(page, None)
+    everything = general.history if general else None
+
+    def select() -> Past[T]:
+        history = whole if everything is None else _narrow_times(whole, everything.select(name=name))
+        history = history.select(since=past.since, until=past.until)
+        return replace(past, history=history, derived=derive(history))
+
+    return await _shared(page, select, (whole.revision, everything is None)) or Past(percent=100)
+
+
+async def _replay(page: PageRequest, name: str | None) -> Replay | None:
+    replays = page.account.replays
+    return replays.find(name) if page.is_refresh or page.account.problem else await replays.open(name)
+
+
+async def _shared(page: PageRequest, compute: Callable[[], Past[T]], version: object) -> Past[T] | None:
+    query = (page.text(each) for each in ("name", "kind", "source", "since", "until", "group", "q"))
+    key = (page.path, *query, *page.account.feed.ranges)
+    return await page.account.cache.get(key, lambda: asyncio.to_thread(compute), version)
+
+
+def _narrow_times(history: EventHistory, other: EventHistory) -> EventHistory:
+    """Use the bounds from the history of everything where they are closer. It has more events that state a time."""
+    known = {(each.revision, each.subject, each.action): each for each in other.events}
+    pairs = ((each, known.get((each.revision, each.subject, each.action), each)) for each in history.events)
+    return replace(history, events=tuple(min(pair, key=_uncertainty) for pair in pairs))
+
+
+def _uncertainty(event: HistoryEvent) -> float:
+    return (event.latest or time.time()) - (event.earliest or 0)

@@ -1,0 +1,101 @@
+"""The histories that one user has opened. Each is replayed once, and then kept up to date by a watch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from coord import aio
+from coord.console.cache import PATIENCE
+from coord.console.feed import Feed, KeyRange
+from coord.errors import CoordError
+from coord.types import EventHistory
+
+MAX_REPLAYS: Final = 16
+MAX_EVENTS: Final = 200_000
+_TIMEOUT: Final = 120
+
+
+@dataclass(slots=True)
+class Replay:
+    """The history of one name, or of everything.
+
+    Attributes:
+        ranges: What the user was allowed to read when the replay began.
+        history: None until the replay has finished, and after an error.
+        percent: The progress of the replay; None while it waits for another one.
+        error: Why there is no history.
+        settled: Set once there is a history or an error.
+    """
+
+    ranges: Sequence[KeyRange]
+    history: EventHistory | None = None
+    percent: int | None = None
+    error: CoordError | None = None
+    settled: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def advance(self, done: int, total: int) -> None:
+        """Record the progress, in revisions."""
+        self.percent = 100 * done // max(total, 1)
+
+
+class Replays:
+    """Keeps the most recently used histories. All users share `turn`, because etcd delays writes during a replay."""
+
+    def __init__(self, client: aio.Client, feed: Feed, turn: asyncio.Lock) -> None:
+        self._client, self._feed, self._turn = client, feed, turn
+        self._kept: dict[str | None, tuple[Replay, asyncio.Task[None]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def find(self, name: str | None) -> Replay | None:
+        """Return the history of a name if it is kept, and the user's permissions have not changed since."""
+        for outdated in [each for each, (replay, _) in self._kept.items() if replay.ranges != self._feed.ranges]:
+            self._drop(outdated)
+        if name not in self._kept:
+            return None
+        self._kept[name] = self._kept.pop(name)  # the most recently used comes last
+        return self._kept[name][0]
+
+    async def open(self, name: str | None) -> Replay:
+        """Like `find`, but start a replay if there is none or it has failed, and wait briefly for it."""
+        replay = self.find(name)
+        if replay is None or replay.error is not None:
+            replay = self._start(name)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(replay.settled.wait(), PATIENCE)
+        return replay
+
+    def _start(self, name: str | None) -> Replay:
+        replay = Replay(self._feed.ranges)
+        task = asyncio.create_task(self._run(name, replay))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        self._kept[name] = replay, task
+        if len(self._kept) > MAX_REPLAYS:
+            self._drop(next(iter(self._kept)))
+        return replay
+
+    def _drop(self, name: str | None) -> None:
+        self._kept.pop(name)[1].cancel()
+
+    async def _run(self, name: str | None, replay: Replay) -> None:
+        try:
+            async with self._turn:
+                replay.percent = 0
+                history = await self._client.history(name, on_progress=replay.advance, timeout=_TIMEOUT)
+            replay.history = history
+            replay.settled.set()
+            async for part in self._client.follow_history(name, after=history.revision):
+                replay.history = history = history.extended(part, limit=MAX_EVENTS)
+        except CoordError as error:
+            replay.history, replay.error = None, error
+            replay.settled.set()
+
+    async def close(self) -> None:
+        """Stop all replays and watches."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

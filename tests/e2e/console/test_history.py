@@ -1,0 +1,201 @@
+"""The page of all events, timelines, the replay cache and recorded files."""
+
+import asyncio
+import html
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import datetime
+from typing import Any
+
+import pytest
+
+import coord
+from coord.console import timeline, times
+from coord.console.times import Bounds
+from coord.types import Access, HistoryEvent, Tenure
+from tests.e2e.console.support import add_dead_job, contend
+from tests.e2e.console.test_details import follow, section
+from tests.e2e.console.test_http import hidden_fields, loaded, mounted
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+
+REFRESH = {"X-Refresh": "1"}
+
+
+@pytest.fixture
+def store(fresh_server, process_keys) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server().endpoint) as client:
+        yield client
+
+
+@pytest.fixture
+def replays(monkeypatch) -> list[str | None]:
+    """The names of the replays so far. Overlapping ones are listed as "overlap"."""
+    names: list[str | None] = []
+    original, running = coord.aio.Client.history, asyncio.Lock()
+
+    async def history(self: coord.aio.Client, name: str | None, **options: Any) -> Any:
+        names.append("overlap" if running.locked() else name)
+        async with running:
+            await asyncio.sleep(0.3 * (name == "slow"))
+            return await original(self, name, **options)
+
+    monkeypatch.setattr(coord.aio.Client, "history", history)
+    return names
+
+
+def rows(page: str, title: str) -> list[str]:
+    found = re.findall(r"<tr.*?</tr>", section(page, title), re.DOTALL)[1:]
+    return [" ".join(html.unescape(re.sub("<[^>]+>", " ", row)).split()) for row in found]
+
+
+def hold_in_turn(client: coord.Client, name: str) -> None:
+    """web-2 waits for web-1, and still holds the lock."""
+    first, second = client.lease.grant(600).id, client.lease.grant(600).id
+    contend(client, first, name, "web-1", 401)
+    contend(client, second, name, "web-2", 400)
+    client.lease.revoke(first)
+
+
+def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
+    hold_in_turn(store, "invoices")
+    with mounted(store) as browser:
+        page = loaded(browser, "lock?name=invoices")
+        assert re.findall(r'<span title="([^"]*)"', section(page, "Timeline")) == ["web-1 (pid 401)", "web-2 (pid 400)"]
+        current, previous = rows(page, "Holders and waiters")
+        assert re.match(r"web-2 .* still holding", current)
+        assert previous.startswith("web-1")
+        assert "begins at revision" in page
+        assert not rows(loaded(browser, "lock?name=invoices&until=1h"), "Holders and waiters")
+
+
+def test_a_change_of_leader_links_to_the_events_around_it(store):
+    with store.register("api", "a:1"), store.election("scheduler").lead("first"):
+        pass
+    for _ in range(30):
+        store.lock("noise").acquire().release()
+    with store.election("scheduler").lead("second"), mounted(store) as browser:
+        page = follow(browser, loaded(browser, "locks"), "scheduler")
+        assert f"pid {os.getpid()}" in section(page, "Queue now")
+        assert [row.split()[0] for row in rows(page, "Leaders and candidates")] == ["second", "first"]
+        around = loaded(browser, html.unescape(re.findall(r'"/ops/(history\?around=[^"]*)', page)[-1]))
+    assert "first on" in re.findall('<tr class="selected">.*?</tr>', around, re.DOTALL)[0]
+    assert "a:1" in section(around, "Events")
+
+
+def test_events_are_filtered_by_process_group_name_and_time(store):
+    def names(query: str) -> set[str]:
+        return set(re.findall(r"\?name=([\w/]+)\"", section(loaded(browser, f"history?{query}"), "Events")))
+
+    hold_in_turn(store, "invoices")
+    store.config("/app/", author="ann").update_stored({"level": "debug"})
+    add_dead_job(store, "mail", "dear ana", "mailbox full")
+    with mounted(store) as browser:
+        assert names("") == names("since=1h") == {"invoices", "/app/", "mail"}
+        assert names("q=web-2") == names("q=(pid 401") == names("name=invoices") == {"invoices"}
+        assert names("group=changes") == {"/app/"}
+        assert not names("until=2001-01-01 03:12")
+        assert "is not a time" in loaded(browser, "history?since=yesterday")
+        assert "dear ana" in follow(browser, loaded(browser, "history"), "Show job")
+
+
+def test_values_are_not_sent_until_they_are_shown(store):
+    add_dead_job(store, "mail", "private payload", "private message")
+    paths = ("history", "history?name=mail", f"queue-job?name=mail&id={store.queue('mail').dead()[0].id}")
+    with store.election("primary").lead("postgres://app:private@db/shop"), mounted(store, show_values=False) as browser:
+        for path in (*paths, "lock?name=primary"):
+            assert "private" not in loaded(browser, path), path
+        assert "ConnectionError" in loaded(browser, paths[-1])
+        browser.post("values", data=hidden_fields(loaded(browser, "history")))
+        for path in paths:
+            assert "private message" in loaded(browser, path), path
+
+
+def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
+    with mounted(store) as browser:
+        assert "Reload the page" in browser.get("lock?name=slow", headers=REFRESH).text
+        assert not replays
+        browser.get("lock?name=slow")
+        loaded(browser, "history")
+        hold_in_turn(store, "slow")
+        paths = ("lock?name=slow", "history?since=1h")
+        until(lambda: all("(pid 400)" in browser.get(each, headers=REFRESH).text for each in paths), "it is followed")
+        for path in paths:
+            loaded(browser, path)
+    assert replays == ["slow", None]
+
+
+def test_a_recording_outlives_compaction_and_belongs_to_one_namespace(store, tmp_path):
+    hold_in_turn(store, "invoices")
+    coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
+    store.delete("invoices/", prefix=True)
+    store.compact(store.put("later", "").header.revision)
+    with mounted(store, history=tmp_path / "history.db") as browser:
+        page = loaded(browser, "lock?name=invoices")
+        assert re.match("web-2 .* not recorded", rows(page, "Holders and waiters")[0])
+        assert "web-1" in loaded(browser, "history")
+        assert "web-1" not in follow(browser, page, "Store")
+    with mounted(store, history=tmp_path / "history.db", namespace="other/") as browser:
+        page = loaded(browser, "history")
+        assert ("web-1" in page, "another cluster or namespace" in page) == (False, True)
+
+
+def test_users_see_only_the_history_that_they_may_read(store, tmp_path):
+    def log_in(user: str):
+        browser = stack.enter_context(mounted(store, history=tmp_path / "history.db"))
+        browser.post("login", data=hidden_fields(browser.get("").text) | {"user": user, "password": "password"})
+        return browser
+
+    def everything(browser) -> str:
+        paths = ("history?", "history?name=classified&", "lock?name=classified&")
+        return "".join(loaded(browser, f"{path}source={source}") for path in paths for source in ("", "store"))
+
+    for user in ("root", "ana"):
+        store.auth.add_user(user, "password")
+        store.auth.add_role(user)
+        store.auth.grant_role(user, user)
+    store.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
+    store.auth.grant("ana", "", prefix=True, access=Access.READ)
+    contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
+    hold_in_turn(store, "ana/lock")
+    coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
+    store.auth.enable()
+    with ExitStack() as stack:
+        root = stack.enter_context(coord.connect(store.endpoints, user="root", password="password"))
+        ana = log_in("ana")
+        assert "hidden-host" in everything(ana)
+        root.auth.revoke("ana", "", prefix=True)
+        until(lambda: "may not read" in ana.get("history").text, "the console has noticed")
+        assert "hidden-host" not in everything(ana)
+        page = loaded(ana, "lock?name=ana/lock")
+        assert ("web-1" in page, "Recording" in page) == (True, False)
+        assert ana.get("queue-job?name=mail&id=1").status_code == 403
+
+
+def test_a_timeline_separates_what_is_certain_from_what_is_possible():
+    def event(revision: int, earliest: float, latest: float) -> HistoryEvent:
+        return HistoryEvent(revision, "lock", "a", "", "", earliest=earliest, latest=latest)
+
+    tenure = Tenure("lock", "a", "web-1", 1, event(1, 1000, 1000), event(2, 1020, 1030))
+    drawn = timeline.lay_out([timeline.Stay(tenure, "ended", Bounds(1080, 1100))], Bounds())
+    assert drawn is not None
+    assert {(bar.period.role, bar.certain): (bar.x, bar.x + bar.width) for bar in drawn.lanes["web-1"]} == {
+        ("waiting", True): (0, 20),
+        ("waiting", False): (0, 30),
+        ("holding", False): (20, 100),
+        ("holding", True): (30, 80),
+    }
+    assert drawn.ticks[0] == (5, time.strftime("%H:%M:%S", time.localtime(1005)))
+    assert times.elapsed(Bounds(1020, 1030), Bounds(1080, 1100)) == "50 s to 80 s"
+    assert times.elapsed(Bounds(1020, 1030), Bounds(1080)) == "at least 50 s"
+
+
+def test_a_time_of_day_is_its_latest_occurrence():
+    parsed = times.parse_time("3:12")
+    assert parsed is not None
+    assert datetime.fromtimestamp(parsed).strftime("%H:%M:%S") == "03:12:00"
+    assert 0 <= time.time() - parsed <= 25 * 3600
