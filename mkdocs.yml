@@ -6,8 +6,8 @@ dev_addr: 127.0.0.1:8000
 
 theme:
   font: false # web fonts would be loaded from another host
-  icon:
-    logo: lucide/lock-keyhole
+  logo: assets/icon.svg
+  favicon: assets/icon.svg
   features:
     - content.code.copy
     - content.tabs.link

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
@@ -24,22 +25,22 @@ def render(text: str, results: Results) -> str:
         name = match[1]
         if name not in results:
             return f"<!-- {name} -->\n<!-- /{name} -->"
-        rows = ROWS.get(name, etcd_rows)(results[name]["figures"])
+        rows = ROWS.get(name, versus_rows)(results[name]["figures"])
         return f"<!-- {name} -->\n{table(rows)}\n\n{caption(results[name])}\n<!-- /{name} -->"
 
     return re.sub(r"<!-- (\w+) -->.*?<!-- /\1 -->", section, text, flags=re.DOTALL)
 
 
-def etcd_rows(figures: dict[str, Series]) -> list[list[str]]:
-    return [["", "coord", "etcd", "ratio"]] + [
-        [f"{label} ({series['unit']})", value(series, "coord"), value(series, "etcd"), ratio(series, "etcd")]
+def versus_rows(figures: dict[str, Series], other: str = "etcd") -> list[list[str]]:
+    return [["", "coord", other, "ratio"]] + [
+        [f"{label} ({series['unit']})", value(series, "coord"), value(series, other), ratio(series, other)]
         for label, series in figures.items()
     ]
 
 
 def server_rows(figures: dict[str, Series]) -> list[list[str]]:
     floors = ["floor's ratio", *(ratio(series, "etcd", subject=FLOOR) for series in figures.values())]
-    return [[*row, floor] for row, floor in zip(etcd_rows(figures), floors, strict=True)]
+    return [[*row, floor] for row, floor in zip(versus_rows(figures), floors, strict=True)]
 
 
 def subject_rows(figures: dict[str, Series]) -> list[list[str]]:
@@ -57,9 +58,10 @@ def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
     return [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
 
 
-ROWS = {
+ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "server": server_rows,
     "locks": lock_rows,
+    "recipes": partial(versus_rows, other="PostgreSQL"),
     "profile": subject_rows,
     "gaps": subject_rows,
     "gaps_rc1": subject_rows,

@@ -100,6 +100,8 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
     lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
     yields the existing keys, then every change.
 
+    Provisional: it may change in a minor release.
+
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.

@@ -204,6 +204,8 @@ class AsyncRateLimit(Named):
     every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
 
+    Provisional: it may change in a minor release.
+
     Args:
         name: The name of the rate limit.
         rate: The number of tokens added per period.

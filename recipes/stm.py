@@ -312,6 +312,8 @@ async def async_stm(
     function has read, the function is retried, so it must not have other side effects. If it raises, nothing is
     written.
 
+    Provisional: it may change in a minor release.
+
     Args:
         fn: The function to run.
         isolation: The isolation level. The guide to reading and writing keys compares the levels.

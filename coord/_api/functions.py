@@ -304,6 +304,8 @@ def adopt(
     if the token has expired or has already been used. If the server is unreachable, it raises `CallTimeout` and the
     token stays valid, or `OutcomeUnknown`, after which the lock ends by itself.
 
+    Provisional: it may change in a minor release.
+
     Args:
         token: The result of ``held.detach()``. The client must have the same namespace as the one that detached it.
         ttl: As for `lock`.
@@ -583,6 +585,8 @@ def partitioner(
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
     shards are rebalanced with as few moves as possible, so that the members' shard counts differ by at most one. A
     shard never has two owners at a time.
+
+    Provisional: it may change in a minor release.
 
     Args:
         name: The name of the group.
@@ -984,6 +988,8 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
     lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
     yields the existing keys, then every change.
 
+    Provisional: it may change in a minor release.
+
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
@@ -1018,6 +1024,8 @@ def stm(
     The function reads and writes through the `Transaction` that it receives. If another client changes a key that the
     function has read, the function is retried, so it must not have other side effects. If it raises, nothing is
     written.
+
+    Provisional: it may change in a minor release.
 
     Args:
         fn: The function to run.
@@ -1090,6 +1098,8 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence
     With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
     sequence object.
 
+    Provisional: it may change in a minor release.
+
     Args:
         name: The name of the sequence.
         start: The first ID.
@@ -1116,6 +1126,8 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
     The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
     every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
     Threads and tasks can share one object.
+
+    Provisional: it may change in a minor release.
 
     Args:
         name: The name of the rate limit.

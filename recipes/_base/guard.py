@@ -554,6 +554,8 @@ class AsyncGuard(AsyncBlockGuard):
         The guard ends, and leaving its block has no effect. If a request fails, the guard ends too, and the lock
         becomes free: immediately, or after `ttl` at the latest.
 
+        Provisional: it may change in a minor release.
+
         Args:
             ttl: How long the lock stays held if nobody adopts it, even if this process exits.
             timeout: The timeout of the requests.

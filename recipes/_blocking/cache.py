@@ -26,6 +26,8 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
     yields the existing keys, then every change.
 
+    Provisional: it may change in a minor release.
+
     Args:
         key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.

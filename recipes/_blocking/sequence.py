@@ -25,6 +25,8 @@ class IdSequence(Named):
     With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
     sequence object.
 
+    Provisional: it may change in a minor release.
+
     Args:
         name: The name of the sequence.
         start: The first ID.

@@ -486,6 +486,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         them. Without `changes`, this updates the percentage or labels of the current rollout; raising the percentage
         never removes a process from it. With `raw`, `changes` contains raw values, as in `update_stored`.
 
+        Provisional: it may change in a minor release.
+
         Raises:
             ConfigInvalid: If the result does not match the model. Nothing was written.
             ConfigConflict: If another rollout is in progress, or there is none to change. Nothing was written.

@@ -474,6 +474,8 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
     shards are rebalanced with as few moves as possible, so that the members' shard counts differ by at most one. A
     shard never has two owners at a time.
 
+    Provisional: it may change in a minor release.
+
     Args:
         name: The name of the group.
         shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a

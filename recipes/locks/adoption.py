@@ -23,6 +23,8 @@ class AsyncAdoption(AsyncAcquirable[AsyncGuard]):
     if the token has expired or has already been used. If the server is unreachable, it raises `CallTimeout` and the
     token stays valid, or `OutcomeUnknown`, after which the lock ends by itself.
 
+    Provisional: it may change in a minor release.
+
     Args:
         token: The result of ``held.detach()``. The client must have the same namespace as the one that detached it.
         ttl: As for `lock`.

@@ -112,6 +112,10 @@ def test_links_work() -> None:
     report(broken)
 
 
+def test_the_site_has_the_logo_of_the_console() -> None:
+    assert (SITE / "assets/icon.svg").read_bytes() == (ROOT / "coord/console/static/icon.svg").read_bytes()
+
+
 def test_nothing_is_loaded_from_other_hosts() -> None:
     """The theme loads Mermaid from a CDN as soon as a page has an element of that class."""
     external = re.compile(r'<(?:script|link|img|iframe) [^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
