@@ -269,7 +269,7 @@ async def forever(backend: Backend) -> None:
     await backend.sleep(until=backend.now() + 60)
 
 
-def test_a_client_that_is_closed_while_it_starts_a_program() -> None:
+def test_a_client_that_is_closed_while_it_starts_a_task() -> None:
     for interrupt in everywhere(background):
         client = Client("127.0.0.1:1")
 

@@ -261,7 +261,9 @@ def test_a_server_without_authentication_is_asked_for_a_token_once(
         assert tokens_fetched(several, monkeypatch) == 1
 
 
-def test_authentication_goes_on_and_off_under_a_client(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
+def test_authentication_is_enabled_and_disabled_while_a_client_runs(
+    fresh_server: Callable[..., ServerProcess], kind: str
+) -> None:
     server = fresh_server("--bcrypt-cost=4")
     with any_client(kind, server.endpoint, **ROOT) as f:
         auth = f.client.auth

@@ -288,7 +288,7 @@ def test_anonymous_callers_cannot_have_large_requests_converted():
                 assert b"user name is empty" in gateway.send(f"/v3/{path}", [0] * 5000).read(), path
 
 
-def test_watch_goes_on_after_the_body(server, prefix):
+def test_watch_continues_after_the_body(server, prefix):
     """Each response is sent as one line, as soon as it is available."""
     key = base64.b64encode(prefix).decode()
     with connected(server.target) as watching, connected(server.target) as writing:

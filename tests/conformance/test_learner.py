@@ -52,7 +52,7 @@ def _has_key(wire: Wire) -> bool:
         return False  # not listening yet
 
 
-def test_it_tells_how_it_is(learner: Wire) -> None:
+def test_a_learner_reports_its_status(learner: Wire) -> None:
     status = learner.status()
     assert status.isLearner
     assert status.leader not in (0, status.header.member_id)

@@ -71,7 +71,7 @@ def test_empty_range_is_refused(wire, prefix, end):
     assert (reply.canceled, reply.watch_id, reply.cancel_reason) == (True, -1, EMPTY_RANGE)
 
 
-def test_stream_goes_on_after_a_refused_creation(wire, prefix):
+def test_stream_continues_after_a_refused_creation(wire, prefix):
     stream = wire.watch()
     stream.create(prefix + b"c", prefix + b"a")
     assert stream.create(prefix).watch_id == 0

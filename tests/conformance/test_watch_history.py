@@ -112,7 +112,7 @@ def test_negative_start(compacting, prefix, expected):
         assert stream.receive().compact_revision > 0
 
 
-def test_stream_goes_on_after_a_negative_start(wire, prefix, expected):
+def test_stream_continues_after_a_negative_start(wire, prefix, expected):
     stream = wire.watch()
     reply = stream.create(prefix, start_revision=-5)
     if expected("watch: negative start_revision, never compacted") == "created":

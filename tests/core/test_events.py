@@ -140,13 +140,13 @@ def test_shards_are_reported(client, seen):
     assert sorted(each[0] for each in ownership(seen)) == ["acquired", "acquired", "released", "released"]
 
 
-def test_observers_tell_of_the_leader(client, seen):
+def test_observers_report_the_leader(client, seen):
     with client.election("a").lead() as leader:
         next(iter(client.election("a").observe()))
     assert [each for each in seen if isinstance(each, LeaderChanged)] == [LeaderChanged("a", leader.term)]
 
 
-def test_asyncio_tells_the_same(seen):
+def test_asyncio_emits_the_same_events(seen):
     async def main() -> None:
         async with coord.aio.connect("memory://") as client, client.lock("a"):
             await client.put("k", "v")

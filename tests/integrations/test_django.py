@@ -31,7 +31,7 @@ def test_a_server_in_each_process_is_reported():
         assert [each.id for each in check_server(None)] == ["coord.W001"]
 
 
-def test_a_server_that_does_not_answer_is_reported():
+def test_an_unresponsive_server_is_reported():
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, coord.use_as_default(client):
         assert [each.id for each in check_server(None)] == ["coord.W002"]
 

@@ -18,7 +18,7 @@ def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) ->
     """Wait until the condition holds, and return its value."""
     deadline = time.monotonic() + seconds
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"waited {seconds} s in vain for: {what}"
+        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for: {what}"
         threading.Event().wait(0.02)
     return found
 
@@ -37,7 +37,7 @@ def sooner_or_later(
             return work()
         except refusals:
             if time.monotonic() > deadline:
-                print(f"waited {seconds} s in vain for: {what}")
+                print(f"timed out after {seconds} s waiting for: {what}")
                 raise
         threading.Event().wait(0.02)
 

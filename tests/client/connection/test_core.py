@@ -61,7 +61,7 @@ def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
         answered(core, 2, ENDPOINT)
 
 
-def test_a_strangers_status_is_not_what_the_own_cluster_is_measured_by() -> None:
+def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> None:
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, None)

@@ -86,7 +86,7 @@ def test_a_snapshot_that_was_cut_off_is_no_success(server: Answering, tmp_path: 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_reader_that_is_cancelled_tells_the_server(server: Answering) -> None:
+def test_a_cancelled_reader_resets_its_stream(server: Answering) -> None:
     async def main() -> None:
         async with AsyncClient(server.address) as client:
             task = asyncio.create_task(read(client))

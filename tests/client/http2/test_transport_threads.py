@@ -210,7 +210,7 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Po
 
 
 @pytest.mark.parametrize("seconds", [None, 20])
-def test_a_time_limit_of_the_programs_own(server: Answering, calls: Pool, seconds: float | None) -> None:
+def test_a_timeout_set_by_the_application(server: Answering, calls: Pool, seconds: float | None) -> None:
     """Regression: signal handlers often raise TimeoutError, an OSError, which was mistaken for a socket error."""
     server.answer = silent
 
@@ -341,7 +341,7 @@ def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
         assert not calls._open_connections()
 
 
-def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answering, calls: Pool) -> None:
+def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answering, calls: Pool) -> None:
     server.answer = silent
     pipe_used = calls._connect(None)
     copy = os.dup(pipe_used._socket.fileno())

@@ -19,11 +19,11 @@ from tests.support.documents import DOCUMENTS, ROOT, check_programs
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
-def test_its_programs_run(path: Path, tmp_path: Path) -> None:
+def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
     check_programs(path, [sys.executable, "-W", "error"], tmp_path)
 
 
-def test_there_are_programs() -> None:
+def test_the_documentation_has_examples() -> None:
     assert len(DOCUMENTS) >= 8
 
 

@@ -64,7 +64,7 @@ def test_nothing_is_left_after_a_stop(own_temp: Path) -> None:
     assert list(own_temp.iterdir()) == []
 
 
-def test_a_throw_away_server_begins_anew_each_time() -> None:
+def test_a_temporary_server_starts_empty_each_time() -> None:
     server = EmbeddedServer()
     first = put(server.start(), b"k", b"v").header
     server.stop()
@@ -178,7 +178,7 @@ def test_wrong_settings_are_reported_before_the_start() -> None:
         EmbeddedServer(heartbeat_interval_ms=0)
 
 
-def test_it_says_nothing_in_a_program_that_did_not_ask() -> None:
+def test_it_logs_nothing_unless_logging_is_configured() -> None:
     script = (
         "from coord.server.run.embedded import EmbeddedServer\n"
         "with EmbeddedServer(): pass\n"
@@ -190,14 +190,14 @@ def test_it_says_nothing_in_a_program_that_did_not_ask() -> None:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
 
 
-def test_a_program_that_forgets_to_stop_it_ends_all_the_same(tmp_path: Path) -> None:
+def test_a_process_exits_without_stopping_it(tmp_path: Path) -> None:
     script = "from coord.server.run.embedded import EmbeddedServer\ns = EmbeddedServer(); s.start()\nprint('end')"
     ended = run_python(script, TMPDIR=str(tmp_path))
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "end\n", "")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_program_that_forgets_to_close_gives_its_locks_back_before_its_server_stops(tmp_path: Path) -> None:
+def test_an_unclosed_client_releases_its_locks_before_its_server_stops(tmp_path: Path) -> None:
     """Regression: the server stopped first, so the lock stayed held for its TTL after the next start."""
     program = (
         "import coord, sys\n"

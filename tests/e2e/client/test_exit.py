@@ -45,7 +45,7 @@ else:
 
 
 @pytest.mark.parametrize("where", ["main", "child"])
-def test_the_end_of_a_program_is_silent(where: str) -> None:
+def test_a_process_exits_without_output(where: str) -> None:
     """Regression: each job failed with a traceback because the client was closed unexpectedly."""
     environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
     done = subprocess.run(

@@ -93,7 +93,7 @@ def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: 
         assert actor.said("ending 0"), actor.text
 
 
-def test_a_command_goes_on_serving_while_clients_notice(server: ServerProcess, prefix: bytes) -> None:
+def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     words = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
     with command(*words, "--", *program) as actor, coord.connect(server.endpoint, timeout=20) as client:

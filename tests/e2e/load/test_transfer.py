@@ -34,7 +34,7 @@ def behind() -> Iterator[tuple[Fleet, Place]]:
         yield fleet, late
 
 
-def test_a_transfer_that_breaks_goes_on_where_it_stopped(behind: tuple[Fleet, Place]) -> None:
+def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Place]) -> None:
     fleet, late = behind
     leader = fleet.leader()
     sent = leader.proxy.reply_bytes

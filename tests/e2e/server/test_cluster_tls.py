@@ -110,7 +110,7 @@ def credentials(tls: Tls) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(ca, key, cert)
 
 
-def test_only_who_shows_a_certificate_of_the_authority_is_heard(cluster: Cluster, tmp_path: Path) -> None:
+def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster, tmp_path: Path) -> None:
     member = cluster.members[0]
     assert ask(member, cluster.own)
     assert not ask(member, None)

@@ -22,7 +22,7 @@ def endpoints(members: list[ServerProcess]) -> str:
     return ",".join(member.endpoint for member in members)
 
 
-def falsify(member: ServerProcess, key: bytes, value: bytes) -> None:
+def corrupt(member: ServerProcess, key: bytes, value: bytes) -> None:
     """Modify a value directly in a stopped member's database."""
     with lmdb.open(str(member.data_dir / "member" / "db"), max_dbs=8) as environment:
         records = environment.open_db(b"key", create=False)
@@ -53,7 +53,7 @@ def etcdctl(member: ServerProcess, *words: str) -> str:
     return (done.stdout + done.stderr).strip()
 
 
-def test_a_falsified_member_is_found_and_the_cluster_refuses_until_it_is_replaced() -> None:
+def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed() -> None:
     with running_cluster("bundled", flags=["--experimental-corrupt-check-time=500ms"]) as members:
         bad = next(member for member in members if member is not leader_of(members))
         good = [member for member in members if member is not bad]
@@ -62,11 +62,11 @@ def test_a_falsified_member_is_found_and_the_cluster_refuses_until_it_is_replace
                 client.put(f"kept/{number}", "true")
             number = client.status(bad.endpoint).header.member_id
             bad.stop()
-            falsify(bad, b"kept/7", b"false")
+            corrupt(bad, b"kept/7", b"false")
 
             # With the initial corruption check enabled, the member refuses to start.
             bad.start(flags=[*bad.flags, "--experimental-initial-corrupt-check"], wait=False)
-            until(lambda: not bad.running, "the falsified member to refuse its start", 60)
+            until(lambda: not bad.running, "the corrupt member to refuse its start", 60)
             assert "found data inconsistency with peers" in bad.log()
 
             # Without the initial check, the member would serve corrupt data until the leader detects it.

@@ -187,7 +187,7 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
 @pytest.mark.parametrize(
     ("unit", "instance"), [("coord", ""), ("coord-proxy@", "gateway"), ("coord-proxy@", "grpc-proxy")]
 )
-def test_a_unit_tells_systemd_that_it_is_ready(host: Host, unit: str, instance: str) -> None:
+def test_a_unit_notifies_systemd_that_it_is_ready(host: Host, unit: str, instance: str) -> None:
     text = (DEPLOY / f"systemd/{unit}.service").read_text()
     for placeholder, value in {"%i": instance, "%H": "machine", "$FLAGS": "", "/usr/local/coord/bin/": ""}.items():
         text = text.replace(placeholder, value)

@@ -138,7 +138,7 @@ def test_by_srv_records(four):
 
 
 @pytest.mark.slow
-def test_mistakes_are_reported_and_take_no_place_in_the_cluster(four):
+def test_mistakes_are_reported_and_add_no_member(four):
     first, second, surplus, _ = four
     with running("bundled") as service:
         flag = "--discovery=" + run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)

@@ -114,7 +114,7 @@ def test_txn_takes_the_branch_its_comparisons_say(ctl: Etcdctl, name: str) -> No
 # --- watch
 
 
-def test_watch_tells_changes_as_they_come(ctl: Etcdctl, name: str) -> None:
+def test_watch_prints_changes_immediately(ctl: Etcdctl, name: str) -> None:
     watching = ctl.start("watch", name, "--prefix", "--prev-kv", f"--rev={ctl.revision() + 1}")
     ctl("put", name + "a", "1")
     ctl("put", name + "a", "2")

@@ -210,9 +210,7 @@ def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) ->
         assert systemd.recv(100) == b"STOPPING=1"
 
 
-def test_systemd_hears_nothing_of_a_server_that_its_service_started(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", f"{tmp_path}/notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")

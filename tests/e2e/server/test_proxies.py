@@ -189,7 +189,7 @@ def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path
             each.result()
 
 
-def test_etcds_proxy_goes_on_with_a_watch_after_a_restart_of_the_server(tmp_path: Path) -> None:
+def test_etcds_proxy_resumes_a_watch_after_a_restart_of_the_server(tmp_path: Path) -> None:
     """Regression: after a stopping server reported that there was no leader, the proxy never resumed watching."""
     with (
         make_server("bundled") as server,

@@ -87,7 +87,7 @@ def values(good: dict[str, Any]) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("what", PARSERS)
-def test_what_strangers_store_ends_no_program(what: str) -> None:
+def test_foreign_values_do_not_crash_a_recipe(what: str) -> None:
     parse, good = PARSERS[what]
     parse(json.dumps(good).encode())
     for value in values(good):

@@ -54,14 +54,14 @@ def test_contenders(key: bytes, lease: int) -> None:
         b"n//1",
     ],
 )
-def test_strangers(key: bytes) -> None:
+def test_foreign_keys(key: bytes) -> None:
     assert not is_contender(b"n", KeyValue(key, lease=1))
 
 
 @pytest.mark.parametrize(
     ("key", "lease"), [(b"n/0", 0), (b"n/12", 0), (b"n/12", 1), (b"n/12-1", 1), (b"n/cafe", 0xCAF)]
 )
-def test_what_only_looks_like_a_place_is_data(key: bytes, lease: int) -> None:
+def test_a_key_that_only_resembles_a_contender_is_data(key: bytes, lease: int) -> None:
     assert not is_contender(b"n", KeyValue(key, lease=lease))
 
 

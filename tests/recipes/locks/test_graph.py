@@ -71,7 +71,7 @@ def circles(*locks: LockState) -> list[str]:
         (b"coord/latches/a/calls/1f-3", 0x1F),
     ],
 )
-def test_what_looks_like_a_place_and_is_none(key: bytes, lease: int) -> None:
+def test_keys_that_only_resemble_contenders(key: bytes, lease: int) -> None:
     assert place_in(KeyValue(key, lease=lease)) is None
 
 

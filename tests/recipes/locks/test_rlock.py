@@ -70,7 +70,7 @@ def test_a_given_owner_is_the_same_in_all_threads_of_a_client() -> None:
     assert keys(place) == []
 
 
-def test_threads_of_one_owner_that_ask_concurrently_get_one_place() -> None:
+def test_concurrent_threads_of_one_owner_share_one_position() -> None:
     """Without a gate, both would queue and the second would wait for the first."""
     place = Place()
     busy = Lock(place.client(), "stock").acquire()

@@ -28,7 +28,7 @@ def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
         assert len(Lock(place.client(), "stock").contenders()) == 1
 
 
-def test_contenders_tell_mode_and_who_is_in() -> None:
+def test_contenders_report_their_mode_and_whether_they_hold() -> None:
     items = [
         KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, at), b"", at, at, 1, 1)
         for at, kind in enumerate(b"r r w r".split(), 5)

@@ -52,7 +52,7 @@ def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -
     restored.close()
 
 
-def test_what_is_damaged_or_in_the_way_is_refused(tmp_path: Path) -> None:
+def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
     file, config = tmp_path / "snapshot", ServerConfig(data_dir=str(tmp_path / "data"))
     saved = snapshot_of(MemoryBackend())
     for data, message in (

@@ -43,7 +43,7 @@ def test_a_seed_is_one_schedule() -> None:
     assert first.counts() == second.counts()
 
 
-def test_a_failure_tells_its_seed_and_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]) -> None:
     (found,) = [each for each in MUTANTS if each.name == "two votes in a term"]
     with proof.bug(found):
         assert runner.main(["--schedules", "20"]) == 1
