@@ -7,6 +7,9 @@ slower clock does not move it backwards. Requests for tokens are appended to a l
 Tokens are taken only when they are available, so a caller that gives up leaves nothing behind. Callers that have to
 wait form a queue, whose head sleeps until there are enough tokens. New callers may overtake it, which keeps the bucket
 in use at rates that are too high for the queue.
+
+Under overload, the head is the caller that is closest to being cancelled, and tokens that it takes just before are
+wasted. After a long wait it therefore leaves a small reserve in the bucket, so that new callers are served first.
 """
 
 from __future__ import annotations
@@ -46,6 +49,9 @@ MAX_CLOCK_LEAD: Final = 60 * SECOND
 MIN_PERIOD: Final = 5 * SECOND  # starting a period can cost each caller a second request
 WAITER_TTL: Final = 10.0
 
+RESERVE_SECONDS: Final = 0.1
+"""A caller that has queued for longer than this leaves the refill of this many seconds to new callers."""
+
 
 class Rate(NamedTuple):
     """The refill rate of a bucket in tokens per second, and its capacity."""
@@ -74,16 +80,16 @@ def refilled(state: BucketState, rate: Rate, now: int) -> BucketState:
     return BucketState(min(tokens, rate.burst), clock)
 
 
-def taken(state: BucketState, tokens: int, rate: Rate, now: int) -> BucketState | None:
-    """Return the state after taking tokens at `now`, or None if there are too few."""
+def taken(state: BucketState, tokens: int, rate: Rate, now: int, reserve: float = 0.0) -> BucketState | None:
+    """Return the state after taking tokens at `now`, or None if fewer than `reserve` would remain."""
     available, clock = refilled(state, rate, now)
-    return BucketState(available - tokens, clock) if available + ROUNDING >= tokens else None
+    return BucketState(available - tokens, clock) if available + ROUNDING >= tokens + reserve else None
 
 
 @lru_cache(maxsize=256)
-def _parse_request(request: bytes) -> tuple[int, Rate]:
-    tokens, per_second, burst = request.split(b" ")
-    return int(tokens), Rate(float(per_second), int(burst))
+def _parse_request(request: bytes) -> tuple[int, Rate, float]:
+    tokens, per_second, burst, reserve = request.split(b" ")
+    return int(tokens), Rate(float(per_second), int(burst)), float(reserve)
 
 
 class TokenBucket(ChangeLog[BucketState]):
@@ -113,13 +119,14 @@ class TokenBucket(ChangeLog[BucketState]):
         except LockTimeout:
             raise self._exceeded(tokens / self._rate.per_second) from None
         try:
-            while delay := await self.take(tokens, self._attempt_deadline(options)):
+            reserve = self._reserve(tokens, turn.place.waited, options)
+            while delay := await self.take(tokens, self._attempt_deadline(options), reserve):
                 self._check_delay(delay, options)
                 await self._backend.sleep(until=self._backend.now() + delay)
         finally:
             await self._backend.withdraw(turn.place.ticket)
 
-    async def take(self, tokens: int, deadline: float | None) -> float:
+    async def take(self, tokens: int, deadline: float | None, reserve: float = 0.0) -> float:
         """Take tokens and return 0, or take none and return the seconds until there are enough.
 
         Raises:
@@ -129,8 +136,8 @@ class TokenBucket(ChangeLog[BucketState]):
         while True:
             try:
                 before, after = await self.update(
-                    lambda state, now: taken(self._current(state, now), tokens, rate, now),
-                    lambda now: b"%d %d %r %d" % (now, tokens, *rate),
+                    lambda state, now: taken(self._current(state, now), tokens, rate, now, reserve),
+                    lambda now: b"%d %d %r %d %r" % (now, tokens, *rate, reserve),
                     deadline,
                     trust_seconds=FRESH_SECONDS,
                 )
@@ -138,18 +145,24 @@ class TokenBucket(ChangeLog[BucketState]):
                 if deadline is not None and self._backend.now() >= deadline:
                     raise CallTimeout(f"the server did not respond in time: {error}") from error
             else:
-                return 0.0 if after is not None else self._delay(before, tokens)
+                return 0.0 if after is not None else self._delay(before, tokens + reserve)
 
     async def available(self, deadline: float | None) -> float:
         """Return the number of tokens currently available."""
         snapshot, now = await self.read(deadline), self.now()
         return max(0.0, refilled(self._current(snapshot.state_at(now), now), self._rate, now).tokens)
 
+    def _reserve(self, tokens: int, waited: float, options: AcquireOptions) -> float:
+        """A caller with a deadline needs none, because its last request is allowed to finish."""
+        if options.deadline is not None or waited <= RESERVE_SECONDS:
+            return 0.0
+        return min(self._rate.per_second * RESERVE_SECONDS, (self._rate.burst - tokens) / 2)
+
     def _attempt_deadline(self, options: AcquireOptions) -> float | None:
         """Leave time for a request, since the tokens may become available just before the deadline."""
         return None if options.deadline is None else max(options.deadline, self._backend.now() + NO_WAIT)
 
-    def _delay(self, state: BucketState | None, tokens: int) -> float:
+    def _delay(self, state: BucketState | None, tokens: float) -> float:
         now = self.now()
         available, clock = refilled(self._current(state, now), self._rate, now)
         return (clock - now + 1) / SECOND + max(0.0, tokens - available) / self._rate.per_second
@@ -180,7 +193,8 @@ class TokenBucket(ChangeLog[BucketState]):
 
     def _replay(self, state: BucketState, change: bytes) -> BucketState | None:
         now, _, request = change.partition(b" ")
-        return taken(state, *_parse_request(request), int(now))
+        tokens, rate, reserve = _parse_request(request)
+        return taken(state, tokens, rate, int(now), reserve)
 
     def _period(self, current: Period | None, now: int) -> Period:
         """The bucket lingers until it is full for the slowest rate that has used it."""

@@ -7,7 +7,10 @@ import time
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import UsageError, WaitTimeout
+from coord.recipes._base.wait_queue import Turn, WaitQueue, lock_rules
+from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes._blocking.rate_limit import RateLimit
 from tests.support.direct_backend import Place
 
@@ -100,6 +103,22 @@ def test_only_the_first_waiter_asks_for_tokens(place: Place, wall: Wall) -> None
     first.while_waiting.append(wait_behind)
     mails.acquire(3)
     assert len(second.requests) < 10
+
+
+def test_a_caller_that_has_queued_lets_a_new_one_go_first(place: Place, wall: Wall) -> None:
+    def leave() -> None:
+        place.clock.advance(1.05)
+        run_blocking(head.withdraw(turn.place.ticket))
+        waiter.while_waiting.append(lambda: overtaken.append(mails.try_acquire()))
+
+    head, waiter = place.client(), place.client()
+    overtaken: list[bool] = []
+    mails = RateLimit(place.client(), "mails", 1, burst=3)
+    mails.acquire(3)
+    turn = run_blocking(WaitQueue(head, lock_rules(BUCKET + b"/line/1.0")).take(b"", AcquireOptions(10, None), Turn))
+    waiter.while_waiting.append(leave)
+    RateLimit(waiter, "mails", 1, burst=3).acquire()
+    assert overtaken == [True]
 
 
 def test_a_changed_rate_applies_immediately_and_refills_nothing(place: Place, wall: Wall) -> None:
