@@ -96,6 +96,8 @@ def local_time(timestamp: float) -> str:
 
 def printable(text: str) -> str:
     """Escape control characters, so that stored text cannot manipulate the terminal."""
+    if text.isprintable():
+        return text
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 

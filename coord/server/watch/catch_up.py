@@ -1,11 +1,10 @@
 """Reads a lagging watcher's missed events from the store."""
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterable
-from itertools import groupby
+from heapq import heapify, heappop, heappush
 from typing import Final
 
-from coord.server.mvcc.records import REVISION_KEY_LEN, main_revision, revision_key
+from coord.server.mvcc.records import REVISION_KEY_LEN, main_revision
 from coord.server.mvcc.store import Change, Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps
 from coord.server.watch.events import encode_change
@@ -15,7 +14,7 @@ REVISIONS_PER_RESPONSE: Final = 1000
 BYTES_PER_RESPONSE: Final = 1 << 20
 _SMALL_BATCH_BYTES: Final = 1 << 12
 _FEW_KEYS: Final = 16
-_MIN_REVISIONS_PER_KEY: Final = 4
+_UNITS_PER_CHANGE: Final = 4
 
 
 def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
@@ -33,7 +32,7 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     if keys <= max(_FEW_KEYS, min(behind, budget)) and watcher.next_revision > store.compact_revision:
         found, end = _read_key_history(store, watcher, budget)
         is_useful = end > store.revision or end - watcher.next_revision >= budget
-        yield keys + len(found) // 4
+        yield keys + len(found)
         if is_useful:
             history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in found)
             return (yield from _add_to_batch(store, watcher, history, end, budget))
@@ -101,22 +100,25 @@ def _add_to_batch(
 def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list[tuple[int, list[bytes]]], int]:
     """Return the next revisions of the watched keys with their revision keys, and the end revision.
 
-    The number of revisions per key is capped to keep the total near the budget. If a key may have more revisions, the
-    result is cut off at the last one read for that key, because later changes may be incomplete.
+    The histories of the keys are merged until the budget is spent, so the cost does not depend on how the changes are
+    distributed among the keys.
     """
     index = store.index
     keys = [watcher.start] if watcher.end == b"" else index.select_with_deleted(watcher.start, watcher.end)
-    limit = max(_MIN_REVISIONS_PER_KEY, budget // max(1, len(keys)))
-    end = store.revision + 1
-    rev_keys: list[bytes] = []
-    for key in keys:
-        of_key = index.revisions(key, watcher.next_revision, limit)
-        if len(of_key) >= limit:
-            end = min(end, main_revision(of_key[-1]) + 1)
-        rev_keys += of_key
-    rev_keys.sort(key=_without_tombstone_mark)
-    complete = rev_keys[: bisect_left(rev_keys, revision_key(end, 0))]
-    return [(main, list(group)) for main, group in groupby(complete, main_revision)], end
+    heads = [(rev_keys, key) for key in keys if (rev_keys := index.revisions(key, watcher.next_revision, 1))]
+    heapify(heads)
+    found: list[tuple[int, list[bytes]]] = []
+    cost = 0
+    while heads and cost < budget:
+        main, of_revision = main_revision(heads[0][0][0]), list[bytes]()
+        while heads and main_revision(heads[0][0][0]) == main:
+            rev_keys, key = heappop(heads)
+            of_revision += rev_keys
+            if following := index.revisions(key, main + 1, 1):
+                heappush(heads, (following, key))
+        found.append((main, sorted(of_revision, key=_without_tombstone_mark)))
+        cost += _UNITS_PER_CHANGE * len(of_revision)
+    return found, main_revision(heads[0][0][0]) if heads else store.revision + 1
 
 
 def _without_tombstone_mark(rev_key: bytes) -> bytes:

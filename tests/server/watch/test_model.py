@@ -245,7 +245,7 @@ def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
     monkeypatch.setattr("coord.server.watch.stream.QUEUE_RESPONSES", 6)
     monkeypatch.setattr("coord.server.watch.catch_up.REVISIONS_PER_RESPONSE", 4)
     monkeypatch.setattr("coord.server.watch.catch_up._FEW_KEYS", seed % 3)
-    monkeypatch.setattr("coord.server.watch.catch_up._MIN_REVISIONS_PER_KEY", 1 + seed % 4)
+    monkeypatch.setattr("coord.server.watch.catch_up._UNITS_PER_CHANGE", 1 + seed % 4)
     monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
     world = World(seed)
