@@ -67,7 +67,7 @@ async def _from_file(
             raise UsageError("the recording belongs to another cluster or namespace")
         return replace(past, history=history, derived=derive(history))
 
-    return await _shared(page, read, page.account.ticks) or past
+    return await _shared(page, read, int(time.time())) or past
 
 
 async def _from_store(
@@ -90,7 +90,7 @@ async def _from_store(
         history = history.select(since=past.since, until=past.until)
         return replace(past, history=history, derived=derive(history))
 
-    return await _shared(page, select, (whole.revision, everything is None)) or Past(percent=100)
+    return await _shared(page, select, (whole.events[-1:], everything is None)) or Past(percent=100)
 
 
 async def _replay(page: PageRequest, name: str | None) -> Replay | None:

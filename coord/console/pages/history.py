@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,10 +18,17 @@ _LOCKS: Final = ("lock", "rwlock", "semaphore")
 _PAGES: Final = dict.fromkeys((*_LOCKS, "election"), "lock") | {
     kind: kind for kind in ("service", "config", "queue", "job")
 }
-_CHANGES: Final = ("changed", "rejected", "drained", "undrained", "broken")
+
+
+def _is_change(event: HistoryEvent) -> bool:
+    if event.kind == "config":
+        return event.action != "applied"
+    return event.kind == "operator" or event.action in ("drained", "undrained", "broken")
+
+
 _GROUPS: Final[dict[str, tuple[str, Callable[[HistoryEvent], bool]]]] = {
     "": ("All", lambda _: True),
-    "changes": ("Changes", lambda event: event.kind == "operator" or event.action in _CHANGES),
+    "changes": ("Changes", _is_change),
     "members": ("Leaders and instances", lambda event: event.kind in ("election", "service")),
     "locks": ("Locks", lambda event: event.kind in _LOCKS),
     "jobs": ("Jobs", lambda event: event.kind in ("queue", "job")),
@@ -51,8 +58,8 @@ async def history(page: PageRequest) -> dict[str, Any]:
     }
 
 
-async def lock_history(page: PageRequest, present: Collection[int]) -> dict[str, Any]:
-    """Return the variables of a lock's timeline. `present` has the fencing tokens of its holders and waiters."""
+async def lock_history(page: PageRequest, present: Mapping[int, bool]) -> dict[str, Any]:
+    """Return the variables of a lock's timeline. `present` says by fencing token who holds it and who waits."""
 
     def last_ended_first(found: EventHistory) -> list[Tenure]:
         kinds = ("lock", "election") if page.text("kind") == "lock" else (page.text("kind"),)  # they share their keys
@@ -65,7 +72,8 @@ async def lock_history(page: PageRequest, present: Collection[int]) -> dict[str,
     def stay(tenure: Tenure) -> Stay:
         if tenure.ended is not None and tenure.ended.action != "gap":
             return Stay(tenure, "ended", bounds_of(tenure.ended))
-        if tenure.ended is None and (not loaded.recorded or tenure.fence in present):
+        unchanged = not loaded.recorded or present.get(tenure.fence) == (tenure.acquired is not None)
+        if tenure.ended is None and unchanged:
             return Stay(tenure, "present", Bounds(now, now))
         return Stay(tenure, "unrecorded", Bounds())
 

@@ -47,7 +47,7 @@ def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
     with mounted(store) as browser:
         first = loaded(browser, "queue?name=mail")
         second = follow(browser, first, "Next page")
-    assert re.findall(r'id=([\w-]+)"', section(first, "Waiting") + section(second, "Waiting")) == waiting
+    assert re.findall(r'id=([\w-]+)"', section(first, "Ready") + section(second, "Ready")) == waiting
     assert re.findall(r'id=([\w-]+)"', section(first, "Delayed")) == [delayed]
 
 

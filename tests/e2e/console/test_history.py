@@ -80,7 +80,8 @@ def test_a_change_of_leader_links_to_the_events_around_it(store):
         store.lock("noise").acquire().release()
     with store.election("scheduler").lead("second"), mounted(store) as browser:
         page = follow(browser, loaded(browser, "locks"), "scheduler")
-        assert f"pid {os.getpid()}" in section(page, "Queue now")
+        me = f"pid {os.getpid()}"
+        until(lambda: me in section(loaded(browser, "lock?name=scheduler"), "Queue now"), "the leader is named")
         assert [row.split()[0] for row in rows(page, "Leaders and candidates")] == ["second", "first"]
         around = loaded(browser, html.unescape(re.findall(r'"/ops/(history\?around=[^"]*)', page)[-1]))
     assert "first on" in re.findall('<tr class="selected">.*?</tr>', around, re.DOTALL)[0]
@@ -131,12 +132,13 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
 
 def test_a_recording_outlives_compaction_and_belongs_to_one_namespace(store, tmp_path):
     hold_in_turn(store, "invoices")
+    contend(store, store.lease.grant(600).id, "invoices", "web-3", 402)
     coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
-    store.delete("invoices/", prefix=True)
+    store.delete(store.lock_graph("invoices").locks[0].holders[0].key)
     store.compact(store.put("later", "").header.revision)
     with mounted(store, history=tmp_path / "history.db") as browser:
         page = loaded(browser, "lock?name=invoices")
-        assert re.match("web-2 .* not recorded", rows(page, "Holders and waiters")[0])
+        assert ["not recorded" in row for row in rows(page, "Holders and waiters")] == [True, True, False]
         assert "web-1" in loaded(browser, "history")
         assert "web-1" not in follow(browser, page, "Store")
     with mounted(store, history=tmp_path / "history.db", namespace="other/") as browser:
