@@ -53,8 +53,7 @@ class _ShowByDefault(Group):
 def app() -> None:
     """Show or record what has happened to locks, elections, services, configurations and jobs.
 
-    The word "show" can be left out: coord history [NAME] [--since TIME] [--until TIME] [--follow] [--all]. See coord
-    history show --help for all options.
+    The word "show" can be left out: coord history NAME --since 1h. See coord history show --help for all options.
     """
 
 
