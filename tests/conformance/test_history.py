@@ -63,7 +63,8 @@ def join(client: coord.Client, prefix: str, **fields: int) -> str:
 
 
 def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(client: coord.Client, other: coord.Client) -> None:
-    named_lease(client), named_lease(other)
+    named_lease(client)
+    named_lease(other)
     began = time.time()
     with client.lock("invoices") as first, client.lock("invoices/eu"):
         waiter = in_thread(other.lock("invoices").acquire)
@@ -178,7 +179,9 @@ def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client
     joined = client.put("other", "").header.revision
     last = client.delete(holder).header.revision
     progress: list[tuple[int, int]] = []
-    history = client.history("invoices", max_revisions=last - joined, on_progress=lambda *each: progress.append(each))
+    history = client.history(
+        "invoices", max_revisions=last - joined, on_progress=lambda done, total: progress.append((done, total))
+    )
     assert (history.begins, progress[-1]) == ("limit", (last - joined, last - joined))
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
 

@@ -47,7 +47,7 @@ class Decoding:
 
     def prefixes(self, name: bytes) -> list[bytes]:
         """Return the prefixes of all keys that may concern an object with this name. They do not overlap."""
-        own = [] if is_reserved(name) else [name.rstrip(b"/") + b"/"]
+        own: list[bytes] = [] if is_reserved(name) else [name.rstrip(b"/") + b"/"]
         return [*own, *(prefix for each in self._decoders for prefix in each.prefixes(name)), PROCESSES]
 
     def state_prefixes(self, name: bytes | None) -> list[bytes]:
