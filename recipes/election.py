@@ -29,6 +29,7 @@ from coord._core.keys import as_text, to_bytes
 from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.signals import exit_on_sigterm
+from coord._core.subtasks import async_call_in_subtask
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -46,6 +47,7 @@ from coord.errors import (
 from coord.ops import Delete, Get, Order, Target, Txn
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
+from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import all_of, is_contender
@@ -866,6 +868,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     ) -> R:
         """Campaign and call the function until it returns with leadership intact, or raises without `restart`."""
         lead = partial(self._lead, backend, value, timeout)
+        invoke: Callable[..., Any] = async_call_in_subtask if restart else async_call
         failures = 0
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
@@ -876,7 +879,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                 async with leader:
                     with async_lost_on_close(backend, leader):
                         try:
-                            result = await async_call(function, leader)
+                            result: R = await invoke(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
                             lost = leader.ended.is_set()
@@ -884,7 +887,9 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                         return result
             except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
-            except Exception as error:
+            except BaseException as error:
+                if isinstance(error, SystemExit) or not ended_itself(error):
+                    raise
                 if not (lost and isinstance(error, (LeadershipLost, NotOwner, *TRANSIENT))):
                     if not restart or (lost and isinstance(error, ClosedError)):
                         raise

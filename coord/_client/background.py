@@ -29,6 +29,7 @@ from coord._core.durations import Duration, Timeout, timeout_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
+from coord._core.subtasks import calling_task
 from coord._core.waiting import Mailbox, OneShotEvent, join
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
@@ -287,7 +288,7 @@ class AsyncBackgroundTask(_Task, Checked):
         return not self.running
 
     def _is_caller(self) -> bool:
-        return (caller := asyncio.current_task()) is self._task or caller in self.helpers
+        return (caller := calling_task()) is self._task or caller in self.helpers
 
     def abandon(self) -> None:
         """Stop the task without waiting. Safe to call from a finalizer in any thread."""

@@ -18,8 +18,10 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
+from coord._core.subtasks import call_in_subtask
 from coord.errors import ClosedError, HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, client_deadline
+from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
 from coord.recipes._base.retry import grace_period_end, retry_forever
@@ -343,6 +345,7 @@ class Election(Contended[Leadership]):
     ) -> R:
         """Campaign and call the function until it returns with leadership intact, or raises without `restart`."""
         lead = partial(self._lead, backend, value, timeout)
+        invoke: Callable[..., Any] = call_in_subtask if restart else call
         failures = 0
         while True:
             campaign = retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
@@ -353,7 +356,7 @@ class Election(Contended[Leadership]):
                 with leader:
                     with lost_on_close(backend, leader):
                         try:
-                            result = call(function, leader)
+                            result: R = invoke(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
                             lost = leader.ended.is_set()
@@ -361,7 +364,9 @@ class Election(Contended[Leadership]):
                         return result
             except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
-            except Exception as error:
+            except BaseException as error:
+                if isinstance(error, SystemExit) or not ended_itself(error):
+                    raise
                 if not (lost and isinstance(error, (LeadershipLost, NotOwner, *TRANSIENT))):
                     if not restart or (lost and isinstance(error, ClosedError)):
                         raise

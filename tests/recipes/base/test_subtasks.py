@@ -1,0 +1,88 @@
+"""An endless loop ends when it is cancelled, and only then, whatever its function does with cancellations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import coord
+from coord.recipes._base.client import Background
+
+both_recipes = pytest.mark.parametrize("recipe", ["every", "leader_only"])
+
+
+def start(client: coord.aio.Client, recipe: str, function: Callable[..., Awaitable[None]]) -> Background:
+    if recipe == "every":
+        return client.every(0.01, name="job").start(function)
+    return client.election("job").leader_only(function).start()
+
+
+@both_recipes
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_a_function_cannot_undo_a_stop(recipe: str, cleanup_fails: bool, caplog: pytest.LogCaptureFixture) -> None:
+    async def program() -> None:
+        begun = asyncio.Event()
+
+        async def function(*_: Any) -> None:
+            if begun.is_set():
+                await asyncio.Event().wait()
+            begun.set()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            if cleanup_fails:
+                raise ConnectionError("the rollback failed")
+
+        async with coord.aio.connect("memory://") as client:
+            handle = start(client, recipe, function)
+            await begun.wait()
+            assert await handle.stop(timeout=20)
+
+    asyncio.run(program())
+    assert ("the rollback failed" in caplog.text) == cleanup_fails
+
+
+@both_recipes
+def test_cancellations_inside_the_function_fail_only_one_call(recipe: str) -> None:
+    async def fail() -> None:
+        raise ConnectionError
+
+    async def program() -> None:
+        begun, repeated = asyncio.Event(), asyncio.Event()
+
+        async def function(*_: Any) -> None:
+            if begun.is_set():
+                repeated.set()
+                return
+            begun.set()
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            cancelled = asyncio.create_task(fail())
+            cancelled.cancel()
+            await cancelled
+
+        async with coord.aio.connect("memory://") as client:
+            start(client, recipe, function)
+            await asyncio.wait_for(repeated.wait(), 20)
+
+    asyncio.run(program())
+
+
+def test_a_function_that_resigns_is_not_cancelled() -> None:
+    async def program() -> None:
+        finished = asyncio.Event()
+
+        async def function(leader: Any) -> None:
+            await leader.resign()
+            await asyncio.sleep(0.01)
+            finished.set()
+
+        async with coord.aio.connect("memory://") as client:
+            start(client, "leader_only", function)
+            await asyncio.wait_for(finished.wait(), 20)
+
+    asyncio.run(program())
