@@ -64,7 +64,7 @@ def recover(config: ServerConfig, confirm: Callable[[Survivor], None], *, alone:
         confirm(Survivor(identity, (log.entries[-1] if log.entries else log.mark).term, log.last_index))
         _apply_log(backend, log)
         # After a crash between the renames below, `refuse_misplaced_directory` finds this and prevents an empty start.
-        staging = directory.root / "recovered"
+        staging = directory.root / "member.recovering"
         shutil.rmtree(staging, ignore_errors=True)
         create_restored(ServerConfig(data_dir=str(staging)), files, backend.scan, alone=alone)
         backend.close()
