@@ -9,7 +9,7 @@ wait form a queue, whose head sleeps until there are enough tokens. New callers 
 in use at rates that are too high for the queue.
 
 Under overload, the head is the caller that is closest to being cancelled, and tokens that it takes just before are
-wasted. After a long wait it therefore leaves a small reserve in the bucket, so that new callers are served first.
+wasted. After a long wait it therefore lets new callers go first, once, by leaving a small reserve in the bucket.
 """
 
 from __future__ import annotations
@@ -123,6 +123,7 @@ class TokenBucket(ChangeLog[BucketState]):
             while delay := await self.take(tokens, self._attempt_deadline(options), reserve):
                 self._check_delay(delay, options)
                 await self._backend.sleep(until=self._backend.now() + delay)
+                reserve = 0.0  # otherwise a steady stream of new callers would starve the whole queue
         finally:
             await self._backend.withdraw(turn.place.ticket)
 

@@ -105,7 +105,7 @@ def test_only_the_first_waiter_asks_for_tokens(place: Place, wall: Wall) -> None
     assert len(second.requests) < 10
 
 
-def test_a_caller_that_has_queued_lets_a_new_one_go_first(place: Place, wall: Wall) -> None:
+def test_a_caller_that_has_queued_lets_a_new_one_go_first_only_once(place: Place, wall: Wall) -> None:
     def leave() -> None:
         place.clock.advance(1.05)
         run_blocking(head.withdraw(turn.place.ticket))
@@ -119,6 +119,7 @@ def test_a_caller_that_has_queued_lets_a_new_one_go_first(place: Place, wall: Wa
     waiter.while_waiting.append(leave)
     RateLimit(waiter, "mails", 1, burst=3).acquire()
     assert overtaken == [True]
+    assert mails.available() == pytest.approx(0, abs=1e-4)
 
 
 def test_a_changed_rate_applies_immediately_and_refills_nothing(place: Place, wall: Wall) -> None:
