@@ -92,8 +92,9 @@ class GuardBase(Checked):
         if events.listeners:
             self._report_end = events.emit_acquired(self._kind.lower(), name, ownership.fence, ownership.waited)
             cleanups.append(partial(self._report_end, events.Released, "dropped"))
+        dropped = partial(_dropped, cleanups, type(self), self._serial, name, session)
         # A strong reference from the session would keep the lock of an interrupted call held forever.
-        reference: weakref.ref[GuardBase] = weakref.ref(self, partial(_dropped, cleanups, type(self), name, session))
+        reference: weakref.ref[GuardBase] = weakref.ref(self, dropped)
         _live[self._serial] = reference
         removers = [session.on_lost(partial(notify_loss, reference))]
         self._unsubscribe = partial(_call_all, removers)
@@ -343,7 +344,12 @@ def _forget(serial: int) -> None:
 
 
 def _dropped(
-    cleanups: list[Callable[[], None]], guard: type[GuardBase], name: str, session: Session, _reference: object
+    cleanups: list[Callable[[], None]],
+    guard: type[GuardBase],
+    serial: int,
+    name: str,
+    session: Session,
+    _reference: object,
 ) -> None:
     """Warn that a guard was garbage-collected while it was held. The client deletes its key in the background.
 
@@ -351,8 +357,9 @@ def _dropped(
     """
     if sys.is_finalizing():  # the tables are being torn down
         return
+    was_held = serial in _live  # not after `max_hold`, which leaves the session intact
     _call_all(cleanups)
-    if session.state is LeaseState.HELD:
+    if was_held and session.state is LeaseState.HELD:
         # Python hides ResourceWarning by default, and the application may believe that it still holds the lock.
         warnings.warn(f"{guard._kind} {name!r} is released, because {guard._why_dropped}", RuntimeWarning, stacklevel=2)
 

@@ -167,6 +167,18 @@ def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
     assert keys(place) == []
 
 
+def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None:
+    place = Place()
+    client = place.client()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        guard = weakref.ref(Lock(client, "stock", max_hold=1).acquire())
+        place.clock.advance(2)
+        client.keep()
+        gc.collect()
+    assert (guard(), caught) == (None, [])
+
+
 def test_a_released_guard_is_collected_without_a_warning() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
