@@ -113,6 +113,9 @@ class Coord:
         The name may refer to path parameters. The response has status 409 if the lock is not acquired within `timeout`
         seconds, and 503 if coord's server is unreachable.
 
+        Parameters are used as the client wrote them, so ``/7`` and ``/07`` take different locks even if the endpoint
+        declares ``id: int``. Convert them in the route, as in ``"/reports/{id:int}"`` or ``"/reports/{id:uuid}"``.
+
         The lock is held until the whole request has ended, including the code after ``yield`` in dependencies,
         background tasks, and the threads of a cancelled request. ``await held.release()`` releases it earlier. A
         background task must not acquire the lock of its request, and a long one should release it first.
