@@ -27,6 +27,7 @@ from coord._client.network_backend import AsyncBackend
 from coord._client.settings import Password, connection_settings
 from coord._client.tls import Tls
 from coord._client.watch import AsyncWatch, OnCompacted
+from coord._core import fork
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
@@ -209,6 +210,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
         for a running `every` or `leader_only` function.
         """
+        fork.generation()  # after a fork without hooks, closing would wait for the parent's threads
         try:
             await self._tasks.close()
         finally:

@@ -7,17 +7,20 @@ File descriptors cannot be closed lazily: a daemon closes all descriptors after 
 for its own files. The hook therefore closes ours and opens none.
 
 The C library's resolver has internal locks. If another thread holds one during the fork, the child deadlocks on its
-first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). Lookups are therefore bracketed by
-`enter_resolver` and `leave_resolver`, and a fork waits for those in progress.
+first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
+module that is being imported. Lookups and the imports of background threads are therefore bracketed by `block_forks`
+and `unblock_forks`, and a fork waits for those in progress.
 """
 
 from __future__ import annotations
 
+import importlib
 import os
 import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from coord._system import processes
@@ -32,8 +35,8 @@ _late_reset_locks: Final[dict[int, threading.RLock]] = {}  # by pid, since an in
 reset_lock = threading.RLock()
 """Held while a child lazily resets an inherited object. Reentrant, because a signal handler may do so too."""
 
-LOOKUP_SECONDS: Final = 0.3
-"""How long a fork waits for DNS lookups, so that an unresponsive resolver cannot block it."""
+BLOCK_SECONDS: Final = 0.3
+"""How long a fork waits for other threads, so that an unresponsive resolver cannot block it."""
 
 
 class Inherited(Protocol):
@@ -46,7 +49,7 @@ class Inherited(Protocol):
 _objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _callbacks: Final[list[Callable[[], object]]] = []
-_resolving_threads: Final[set[int]] = set()
+_blocking_threads: Final[set[int]] = set()
 _resetting_late = False
 _forking_thread = 0  # 0 unless a fork is in progress
 
@@ -77,27 +80,27 @@ def call_in_child(callback: Callable[[], object]) -> None:
     _callbacks.append(callback)
 
 
-def enter_resolver() -> None:
-    """Mark the start of a DNS lookup. Blocks while another thread forks."""
+def block_forks() -> None:
+    """Mark the start of a DNS lookup or an import. Blocks while another thread forks."""
     me = threading.get_ident()
-    _resolving_threads.add(me)
+    _blocking_threads.add(me)
     # The forking thread itself can get here from a fork hook or a finalizer.
     while _forking_thread and _forking_thread != me:
-        _resolving_threads.discard(me)
+        _blocking_threads.discard(me)
         time.sleep(0.0005)  # an Event could deadlock a signal handler that makes a call or forks
-        _resolving_threads.add(me)
+        _blocking_threads.add(me)
 
 
-def leave_resolver() -> None:
-    """Mark the end of a DNS lookup."""
-    _resolving_threads.discard(threading.get_ident())
+def unblock_forks() -> None:
+    """Mark the end of a DNS lookup or an import."""
+    _blocking_threads.discard(threading.get_ident())
 
 
 def _before_fork() -> None:
     global _forking_thread
     _forking_thread = threading.get_ident()
-    end = time.monotonic() + LOOKUP_SECONDS
-    while _resolving_threads - {_forking_thread} and time.monotonic() < end:
+    end = time.monotonic() + BLOCK_SECONDS
+    while _blocking_threads - {_forking_thread} and time.monotonic() < end:
         time.sleep(0.0002)
 
 
@@ -112,10 +115,11 @@ def _after_fork_in_child() -> None:
     _pid = os.getpid()
     reset_lock = threading.RLock()
     _forking_thread = 0
-    _resolving_threads.clear()
+    _blocking_threads.clear()
     for each in list(_sockets):
         if each.fileno() >= 0:
-            os.close(each.detach())  # gevent may defer `close` until its loop runs
+            with suppress(OSError):  # before a late reset, a daemon may have closed it
+                os.close(each.detach())  # gevent may defer `close` until its loop runs
     for inherited in list(_objects):
         inherited.after_fork()
     for callback in _callbacks:
@@ -134,4 +138,6 @@ def _reset_late() -> None:
                 _resetting_late = False
 
 
+# The newest hook runs first. That must be ours: logging's takes a lock that the threads we wait for may need.
+importlib.import_module("logging")
 processes.at_fork(_before_fork, _after_fork_in_parent, _after_fork_in_child)

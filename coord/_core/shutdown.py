@@ -38,6 +38,7 @@ def shutdown() -> None:
     it before `os._exit` or `os.execv`, which skip exit handlers, or pass it to `atexit.register` to run it before
     another library's handler. Existing clients must not be used afterwards.
     """
+    fork.generation()  # after a fork without hooks, the handlers would wait for the parent's threads
     with ExitStack() as stack:  # runs every handler in LIFO order, even if one fails
         for handler in sorted(_handlers, key=_handlers.__getitem__, reverse=True):
             stack.callback(handler)

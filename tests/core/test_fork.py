@@ -16,9 +16,9 @@ from coord._core import fork
 
 @pytest.fixture(autouse=True)
 def _unused_resolver() -> Iterator[None]:
-    assert fork._resolving_threads == set()
+    assert fork._blocking_threads == set()
     yield
-    assert fork._resolving_threads == set()
+    assert fork._blocking_threads == set()
     assert fork._forking_thread == 0
 
 
@@ -32,10 +32,10 @@ class Caller:
         self.thread.start()
 
     def run(self) -> None:
-        fork.enter_resolver()
+        fork.block_forks()
         self.inside.set()
         self.leave.wait(10)
-        fork.leave_resolver()
+        fork.unblock_forks()
 
 
 def test_a_fork_waits_for_look_ups_in_progress() -> None:
@@ -43,17 +43,17 @@ def test_a_fork_waits_for_look_ups_in_progress() -> None:
     assert caller.inside.wait(10)
     threading.Timer(0.05, caller.leave.set).start()
     fork._before_fork()
-    assert fork._resolving_threads == set()
+    assert fork._blocking_threads == set()
     fork._after_fork_in_parent()
     caller.thread.join()
 
 
 def test_a_fork_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fork, "LOOKUP_SECONDS", 0.01)
+    monkeypatch.setattr(fork, "BLOCK_SECONDS", 0.01)
     caller = Caller()
     assert caller.inside.wait(10)
     fork._before_fork()
-    assert fork._resolving_threads == {caller.thread.ident}
+    assert fork._blocking_threads == {caller.thread.ident}
     fork._after_fork_in_parent()
     caller.leave.set()
     caller.thread.join()
@@ -63,7 +63,7 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
     fork._before_fork()
     caller = Caller()
     assert not caller.inside.wait(0.05)
-    assert fork._resolving_threads == set()
+    assert fork._blocking_threads == set()
     fork._after_fork_in_parent()
     assert caller.inside.wait(10)
     caller.leave.set()
@@ -73,8 +73,8 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
 def test_the_thread_that_forks_may_use_the_resolver() -> None:
     """A fork hook or a destructor may do this, and would deadlock."""
     fork._before_fork()
-    fork.enter_resolver()
-    fork.leave_resolver()
+    fork.block_forks()
+    fork.unblock_forks()
     fork._after_fork_in_parent()
 
 

@@ -22,6 +22,7 @@ from coord._client.network_backend import BlockingBackend
 from coord._client.settings import Password, connection_settings
 from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
+from coord._core import fork
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
@@ -134,6 +135,7 @@ class Client(ClientBase, Recipes):
         most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
         for a running `every` or `leader_only` function.
         """
+        fork.generation()  # after a fork without hooks, closing would wait for the parent's threads
         try:
             self._tasks.close()
         finally:

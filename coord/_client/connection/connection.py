@@ -264,7 +264,11 @@ class AsyncConnection(_AsyncOwner):
         Raises:
             CoordError: If a failure is not retryable, or the deadline has passed.
         """
-        import tenacity  # deferred: it imports Tornado if that is installed
+        fork.block_forks()  # the child would wait forever for the module's lock
+        try:
+            import tenacity  # deferred: it imports Tornado if that is installed
+        finally:
+            fork.unblock_forks()
 
         failures = [first]  # tenacity starts with it, so that its policy applies to the first retry too
 

@@ -398,11 +398,11 @@ def _split(address: str) -> tuple[str, str]:
 
 
 def _look_up(host: str, port: str, flags: int = 0) -> list[SocketAddress]:
-    fork.enter_resolver()  # block forks: the child would inherit resolver and import locks
+    fork.block_forks()  # the child would inherit resolver and import locks
     try:
         found: Sequence[tuple[Any, ...]] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     except UnicodeError as error:
         raise socket.gaierror(socket.EAI_NONAME, "not a valid host name") from error
     finally:
-        fork.leave_resolver()
+        fork.unblock_forks()
     return [(family, address) for family, _, _, _, address in found]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from coord._core import fork
 from coord._core.waiting import next_sleep
 from coord._system import sockets
@@ -22,7 +24,8 @@ class Waker:
     def after_fork(self) -> None:
         """Close the descriptor."""
         while self._events:
-            self._events.pop().close()
+            with suppress(OSError):  # after a fork without hooks, a daemon may have closed it
+                self._events.pop().close()
 
     __del__ = after_fork
 

@@ -87,6 +87,7 @@ coord.configure(sys.argv[1])
 held = coord.lock("unhooked/parent", ttl=60).acquire()
 time.sleep(1)  # without the hooks, a thread that waits for the GIL during the fork can deadlock the child
 if ctypes.PyDLL(None).fork() == 0:
+    os.closerange(3, int(sys.argv[2]))
     state = held.state.name
     with coord.lock("unhooked/child", ttl=60) as own:
         print(state, own.lease != held.lease, coord.lock("unhooked/parent").acquire(blocking=False), flush=True)
@@ -97,7 +98,41 @@ print(held.state.name, coord.lock("unhooked/parent").locked())
 
 
 @pytest.mark.linux
-def test_a_fork_that_runs_no_hooks_is_detected(shared: ServerProcess) -> None:
+@pytest.mark.parametrize("close_below", ["3", "256"], ids=["worker", "daemon"])
+def test_a_fork_that_runs_no_hooks_is_detected(shared: ServerProcess, close_below: str) -> None:
     """uWSGI forks from C."""
-    output = subprocess.check_output([sys.executable, "-c", FORK_WITHOUT_HOOKS, shared.endpoint], text=True, timeout=90)
+    command = [sys.executable, "-c", FORK_WITHOUT_HOOKS, shared.endpoint, close_below]
+    output = subprocess.check_output(command, text=True, timeout=90)
     assert output == "LOST True False\nHELD True\n"
+
+
+FORK_DURING_IMPORT = """
+import contextlib, os, signal, sys, threading
+import coord
+from coord._core import fork
+
+class Observer:
+    def find_spec(self, name, path, target=None):
+        if name == "tenacity.nap":
+            importing.set()
+
+def fail():
+    with contextlib.suppress(coord.CoordError):
+        coord.connect("127.0.0.1:1").get("key", timeout=0.2)
+
+fork.BLOCK_SECONDS = 60
+importing = threading.Event()
+sys.meta_path.insert(0, Observer())
+threading.Thread(target=fail).start()
+importing.wait()
+if os.fork() == 0:
+    signal.alarm(20)
+    fail()
+    os._exit(0)
+print(os.wait()[1])
+"""
+
+
+@pytest.mark.linux
+def test_a_child_can_retry_if_it_was_forked_during_the_first_retry_of_another_thread() -> None:
+    assert subprocess.check_output([sys.executable, "-c", FORK_DURING_IMPORT], text=True, timeout=90) == "0\n"

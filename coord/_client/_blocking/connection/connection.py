@@ -20,7 +20,7 @@ from coord._client.http2.dialing import IDLE_SECONDS, TIMED_OUT, Metadata
 from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_threads import Pool, RawStream, Waker
 from coord._client.settings import Settings
-from coord._core import events
+from coord._core import events, fork
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, acquire_lock, in_thread, mutex
 from coord._wire import error_mapping, methods, statuses
@@ -183,7 +183,11 @@ class Connection(_Owner):
         Raises:
             CoordError: If a failure is not retryable, or the deadline has passed.
         """
-        import tenacity  # deferred: it imports Tornado if that is installed
+        fork.block_forks()  # the child would wait forever for the module's lock
+        try:
+            import tenacity  # deferred: it imports Tornado if that is installed
+        finally:
+            fork.unblock_forks()
 
         failures = [first]  # tenacity starts with it, so that its policy applies to the first retry too
 
