@@ -239,7 +239,7 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
     assert not [text for text in received if cookie["value"] in text or url.path.strip("/") in text]
 
 
-def test_pages_are_accessible_and_run_no_stored_script(sample, visit):
+def test_pages_are_accessible(sample, visit):
     url, client = sample
     axe_script = Axe().axe_script
     page, root = visit(url, ""), url.partition("?")[0]
@@ -262,6 +262,11 @@ def test_pages_are_accessible_and_run_no_stored_script(sample, visit):
     page.get_by_role("button", name="Break").first.click()
     expect(page.locator("dialog[open]")).to_be_visible()
     check_accessibility()
+
+
+def test_pages_run_no_stored_script(sample, visit):
+    url, client = sample
+    page, root = visit(url, ""), url.partition("?")[0]
     for path in hostile_data(client, [HTML]):
         load(page, root + path)
         assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0
