@@ -728,8 +728,10 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        places = await run_async(self._queue(self._client._backend).places(client_deadline(self._client, timeout)))
-        return parse_candidates(self._key, places)
+        contenders = await run_async(
+            self._queue(self._client._backend).contenders(client_deadline(self._client, timeout))
+        )
+        return parse_candidates(self._key, contenders)
 
     async def leader(self, *, timeout: Timeout = DEFAULT) -> Leader | None:
         """Return the current leader, or None if there is none.

@@ -119,13 +119,13 @@ class TokenBucket(ChangeLog[BucketState]):
         except LockTimeout:
             raise self._exceeded(tokens / self._rate.per_second) from None
         try:
-            reserve = self._reserve(tokens, turn.place.waited, options)
+            reserve = self._reserve(tokens, turn.ownership.waited, options)
             while delay := await self.take(tokens, self._attempt_deadline(options), reserve):
                 self._check_delay(delay, options)
                 await self._backend.sleep(until=self._backend.now() + delay)
                 reserve = 0.0  # otherwise a steady stream of new callers would starve the whole queue
         finally:
-            await self._backend.withdraw(turn.place.ticket)
+            await self._backend.withdraw(turn.ownership.ticket)
 
     async def take(self, tokens: int, deadline: float | None, reserve: float = 0.0) -> float:
         """Take tokens and return 0, or take none and return the seconds until there are enough.

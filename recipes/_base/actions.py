@@ -21,7 +21,7 @@ from coord._core.keys import as_text
 from coord._core.model import KeyValue
 from coord.errors import CoordError
 from coord.ops import Delete, Get, Order, Put, Target, Txn
-from coord.recipes._base.keys import ROOT, all_of, looks_like_place, place_in
+from coord.recipes._base.keys import ROOT, all_of, looks_like_contender, wait_queue_of
 from coord.recipes._base.records import encode_json, none_if_invalid
 
 logger = logging.getLogger("coord.actions")
@@ -90,16 +90,16 @@ async def record_action(
         logger.info("%s of %s %r may not have been recorded: %s", action, kind, name, error)
 
 
-async def read_places(backend: Backend, keys: Sequence[bytes]) -> list[tuple[str, int]]:
+async def read_contenders(backend: Backend, keys: Sequence[bytes]) -> list[tuple[str, int]]:
     """Return the lock name and fencing token of the contenders among these keys, as far as they can be read."""
-    reads = tuple(Get(key) for key in keys if looks_like_place(key.rpartition(b"/")[2]))[:_BATCH]
+    reads = tuple(Get(key) for key in keys if looks_like_contender(key.rpartition(b"/")[2]))[:_BATCH]
     try:
         found = await backend.txn(Txn(then=reads), deadline=backend.now() + _TIMEOUT_SECONDS)
     except CoordError as error:
         logger.info("the locks of a lease cannot be recorded: %s", error)
         return []
     items = [item for position in range(len(reads)) for item in found.range(position).items]
-    return [(as_text(place.name), item.create_revision) for item in items if (place := place_in(item))]
+    return [(as_text(queue_id.name), item.create_revision) for item in items if (queue_id := wait_queue_of(item))]
 
 
 @none_if_invalid

@@ -34,7 +34,7 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missi
 from coord.recipes._base.keys import ROOT, own_range
 from coord.recipes._base.receipts import Receipt
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import PlaceLost, with_session
+from coord.recipes._base.wait_queue import PositionLost, with_session
 from coord.recipes._base.waiting import AcquireOptions
 
 S = TypeVar("S")
@@ -331,14 +331,14 @@ class ChangeLog(ABC, Generic[S]):
             forget_shared_leases(self._backend)
             if retrier.in_doubt:
                 raise OutcomeUnknown(f"the lease expired; {_UNKNOWN}") from error
-            raise PlaceLost from error
+            raise PositionLost from error
 
     async def _recover(self, receipt: Receipt, found: KeyValue | None, retrier: Retrier) -> Snapshot[S]:
         """Return the snapshot at the revision at which an earlier copy of the request was executed."""
         if found is None or not receipt.shows_applied(found):
             if retrier.in_doubt:
                 raise OutcomeUnknown(f"the lease expired; {_UNKNOWN}")
-            raise PlaceLost
+            raise PositionLost
         try:
             keys = await retrier.read(self._read_all._replace(revision=found.mod_revision))
         except CoordError as error:

@@ -99,7 +99,7 @@ class GuardBase(Checked):
         removers = [session.on_lost(partial(notify_loss, reference))]
         self._unsubscribe = partial(_call_all, removers)
         cleanups.append(self._unsubscribe)
-        for each in self._places():
+        for each in self._ownerships():
             removers.append(backend.verify(each.ticket, each.fence, partial(_notify_missing, weakref.ref(self))))
 
     def __repr__(self) -> str:
@@ -180,7 +180,7 @@ class GuardBase(Checked):
             raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
         return left
 
-    def _places(self) -> Iterable[Ownership]:
+    def _ownerships(self) -> Iterable[Ownership]:
         """Return the keys that this guard owns."""
         return (self._ownership,)
 
@@ -193,7 +193,7 @@ class GuardBase(Checked):
     def _expire_at(self, until: float) -> bool:
         """Schedule the client to release ownership at this time. Return False if it has already done so."""
         over = partial(notify_loss, weakref.ref(self))
-        limited = all(self._backend.limit(each.ticket, until, over) for each in self._places())
+        limited = all(self._backend.limit(each.ticket, until, over) for each in self._ownerships())
         self._expires_at = until if limited else min(until, self._expires_at)
         return limited
 

@@ -67,18 +67,18 @@ def has_value(key: bytes, value: bytes) -> Compare:
     return Compare(key, Attribute.VALUE, Relation.EQUAL, value)
 
 
-async def detach(retrier: Retrier, place: Ownership, value: bytes, ttl: float) -> Token | None:
+async def detach(retrier: Retrier, ownership: Ownership, value: bytes, ttl: float) -> Token | None:
     """Move a key that has `value` to a new lease. Return None if it is no longer owned.
 
     Raises:
         OutcomeUnknown: If the key may have been moved.
     """
-    token = Token(new_id(), place.ticket.key)
+    token = Token(new_id(), ownership.ticket.key)
     # The thread or task no longer holds the lock, so it is no deadlock if it waits for it.
     fields = {"handover": "", **json.loads(value)} | {"handover": token.id, "task": "detached"}  # the ID comes first
     lease = await retrier.repeat(lambda deadline: retrier.backend.grant(ttl, deadline=deadline))
     move = Put(token.key, encode_json(fields), lease)
-    response, _ = await retrier.resolve(_move(move, value, place.fence))
+    response, _ = await retrier.resolve(_move(move, value, ownership.fence))
     return token if _moved(response, move) else None
 
 

@@ -71,21 +71,21 @@ def is_contender(name: bytes, item: KeyValue) -> bool:
     names, or has a lease and is marked as handed over.
     """
     prefix = name + b"/"
-    return item.key.startswith(prefix) and _is_place(item.key[len(prefix) :], item)
+    return item.key.startswith(prefix) and _has_contender_name(item.key[len(prefix) :], item)
 
 
-def looks_like_place(tail: bytes) -> bool:
+def looks_like_contender(tail: bytes) -> bool:
     """Return whether the last segment of a key has the format of a contender."""
     return _CONTENDER.fullmatch(tail) is not None
 
 
-def _is_place(tail: bytes, item: KeyValue) -> bool:
-    place = b"%x" % item.lease
-    marked = tail == place or tail.startswith(place + b"-") or item.value.startswith(HANDED_OVER)
-    return bool(item.lease) and marked and looks_like_place(tail)
+def _has_contender_name(tail: bytes, item: KeyValue) -> bool:
+    lease = b"%x" % item.lease
+    marked = tail == lease or tail.startswith(lease + b"-") or item.value.startswith(HANDED_OVER)
+    return bool(item.lease) and marked and looks_like_contender(tail)
 
 
-class PlaceIn(NamedTuple):
+class WaitQueueId(NamedTuple):
     """The lock that a contender's key belongs to.
 
     Attributes:
@@ -97,15 +97,15 @@ class PlaceIn(NamedTuple):
     recipe: bytes
 
 
-def place_in(item: KeyValue) -> PlaceIn | None:
+def wait_queue_of(item: KeyValue) -> WaitQueueId | None:
     """Return the lock that a key belongs to, or None if it is not a contender."""
     head, _, tail = item.key.rpartition(b"/")
-    if not head or not _is_place(tail, item):
+    if not head or not _has_contender_name(tail, item):
         return None
     if not is_reserved(head):
-        return PlaceIn(head, b"")
+        return WaitQueueId(head, b"")
     shared = _SHARED_LOCK.fullmatch(head)
-    return PlaceIn(unquote_to_bytes(shared[2] or shared[4]), shared[1] or shared[3]) if shared else None
+    return WaitQueueId(unquote_to_bytes(shared[2] or shared[4]), shared[1] or shared[3]) if shared else None
 
 
 def check_unreserved(name: bytes) -> bytes:

@@ -16,7 +16,7 @@ from coord.errors import OutcomeUnknown
 from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import PlaceLost, with_session
+from coord.recipes._base.wait_queue import PositionLost, with_session
 from coord.recipes._base.waiting import AcquireOptions
 
 RECEIPT_TTL: Final = 10.0
@@ -84,7 +84,7 @@ class SharedNumber(ABC):
             if not receipt.shows_not_applied(response.range(0).first):
                 if repeated:
                     raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
-                raise PlaceLost
+                raise PositionLost
             # Another client has changed the number, so no copy of this request can still succeed.
             seen = response.range(1).first
             conflicts += 1

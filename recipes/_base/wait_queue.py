@@ -42,7 +42,7 @@ class Ownership(NamedTuple):
     waited: float = 0.0
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """A key that has just joined a queue.
 
     Attributes:
@@ -56,7 +56,7 @@ class Place(NamedTuple):
     blockers: Sequence[KeyValue] = ()
 
 
-class PlaceLost(Exception):
+class PositionLost(Exception):
     """A waiter's key was deleted by another client. The waiter must rejoin at the end of the queue."""
 
 
@@ -70,7 +70,7 @@ class Waiter:
 class Turn:
     """Owns the head of a queue, for callers that do not need a guard."""
 
-    place: Ownership
+    ownership: Ownership
 
 
 class QueueRules(NamedTuple):
@@ -166,18 +166,18 @@ class WaitQueue:
             await self._backend.withdraw(ticket)
             raise
 
-    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Place:
+    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Position:
         """Create the key unless it exists, and read the keys ahead in the same transaction."""
         request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end, self._window)
         claim: Callable[..., Awaitable[Any]] = partial(self._backend.claim, ticket, request)
         joined: Joined = await retrier.repeat(claim)
         fence, ahead = joined
         if not fence:  # possible only if the server violates atomicity
-            raise PlaceLost
+            raise PositionLost
         if ahead is None or (ahead and not all(map(self._rules.is_rival, ahead))):
-            return Place(fence, False)
+            return Position(fence, False)
         blockers = self._blockers(ahead)
-        return Place(fence, not blockers, blockers)
+        return Position(fence, not blockers, blockers)
 
     async def _wait_for_own_lock(self, ticket: Ticket, fence: int, options: AcquireOptions) -> bool:
         """If the caller itself holds the lock, wait briefly and then log a warning. Return whether the wait is over.
@@ -206,7 +206,7 @@ class WaitQueue:
         This read is needed even after the predecessor has gone, because it may have been a waiter that gave up.
         """
         seen = await retrier.txn(Txn(then=(Get(ticket.key, keys_only=True), self._ahead(fence, self._window))))
-        check_place(seen, fence)
+        check_position(seen, fence)
         ahead = seen.range(1).items
         if not all(map(self._rules.is_rival, ahead)):
             ahead = await self._rivals_ahead(fence, retrier)
@@ -240,7 +240,7 @@ class WaitQueue:
     async def _wait_gone(self, blockers: Sequence[KeyValue], own: bytes, from_revision: int, retrier: Retrier) -> None:
         await retrier.watch(deletions_of(blockers[0].key, own), from_revision, lambda _: True)
 
-    async def places(self, deadline: float | None, limit: int = 0) -> list[KeyValue]:
+    async def contenders(self, deadline: float | None, limit: int = 0) -> list[KeyValue]:
         """Return the keys of the owner and the waiters, oldest first, reading at most `limit` keys."""
         request = Get(self._rules.start, self._rules.end, limit=limit, order=Order.ASCEND, target=Target.CREATE)
         return self._rivals((await self._backend.range(request, deadline=deadline)).items)
@@ -268,7 +268,7 @@ async def with_session(
             if backend.history_lost_at != history_lost_at:
                 raise HistoryLost("the cluster was replaced or restored from a backup while this call was waiting")
             return await attempt(session)
-        except PlaceLost:
+        except PositionLost:
             continue
         except CallTimeout as late:
             if name is None:
@@ -293,8 +293,8 @@ def not_acquired(name: bytes) -> LockTimeout:
     return LockTimeout(f"{as_text(name)!r} was not acquired in time", name=as_text(name))
 
 
-def check_place(seen: TxnResult, fence: int) -> None:
-    """Raise `PlaceLost` unless the first read in `seen` found a key that was created at revision `fence`."""
+def check_position(seen: TxnResult, fence: int) -> None:
+    """Raise `PositionLost` unless the first read in `seen` found a key that was created at revision `fence`."""
     mine = seen.range(0).first
     if mine is None or mine.create_revision != fence:
-        raise PlaceLost
+        raise PositionLost

@@ -209,8 +209,8 @@ class Election(Contended[Leadership]):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        places = run_blocking(self._queue(self._client._backend).places(client_deadline(self._client, timeout)))
-        return parse_candidates(self._key, places)
+        contenders = run_blocking(self._queue(self._client._backend).contenders(client_deadline(self._client, timeout)))
+        return parse_candidates(self._key, contenders)
 
     def leader(self, *, timeout: Timeout = DEFAULT) -> Leader | None:
         """Return the current leader, or None if there is none.

@@ -29,7 +29,7 @@ from coord._core.validation import check_int
 from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.keys import all_of, looks_like_place, own_range
+from coord.recipes._base.keys import all_of, looks_like_contender, own_range
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Waiter
 from coord.recipes._base.waiting import WaitLimit, wait_limit
@@ -114,7 +114,7 @@ class BarrierState:
         by_name = {item.key.rpartition(b"/")[2]: item for item in keys.items}
         self.revision = revision
         self.round = _parse_round(by_name[b"round"]) if b"round" in by_name else Round()
-        self.arrivals = {item.key: parse_arrival(item) for name, item in by_name.items() if looks_like_place(name)}
+        self.arrivals = {item.key: parse_arrival(item) for name, item in by_name.items() if looks_like_contender(name)}
         self.waiting = [arrival for arrival in self.arrivals.values() if arrival.state == WAITING]
         self.incomplete = not self.round.broken and len(self.waiting) != self.round.arrived
 

@@ -17,7 +17,7 @@ from coord.recipes._base.events import (
     prefix_in,
     split_key,
 )
-from coord.recipes._base.keys import looks_like_place
+from coord.recipes._base.keys import looks_like_contender
 from coord.recipes.config.history import parse_entry
 from coord.recipes.config.keys import ROLLOUT_PATH
 from coord.recipes.config.reports import REPORTS, parse_report
@@ -82,7 +82,7 @@ class ConfigDecoder(Decoder):
         if change.item.lease:
             self._leased.add(key)
             return []
-        was_leased = key in self._leased or looks_like_place(key.rpartition(b"/")[2])
+        was_leased = key in self._leased or looks_like_contender(key.rpartition(b"/")[2])
         self._leased.discard(key)
         return [] if change.kind is EventKind.DELETE and was_leased else sorted(names)
 

@@ -44,7 +44,7 @@ class PeriodicJobDecoder(Decoder):
             if change.kind is EventKind.PUT:
                 if event := self._record(revision, change.item):
                     yield event
-            elif (run := self._running.get(name)) and rest == b"line/" + run.place.encode(errors="replace"):
+            elif (run := self._running.get(name)) and rest == b"line/" + run.contender.encode(errors="replace"):
                 del self._running[name]
                 yield _event(revision, name, run, "lost", f"lost {name} in the middle of a run")
 

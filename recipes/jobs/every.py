@@ -46,7 +46,7 @@ from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import Ownership, PlaceLost, WaitQueue, check_place, election_rules
+from coord.recipes._base.wait_queue import Ownership, PositionLost, WaitQueue, check_position, election_rules
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.jobs.runs import JobRun, new_run, parse_run
 
@@ -73,7 +73,7 @@ CLOCK_CHECK_SECONDS: Final = 30.0
 CONFLICT_PAUSE: Final = 1000
 """The delay after a run fails to start, in milliseconds."""
 
-LEADERSHIP_ENDED: Final = (LeaseLost, PlaceLost)
+LEADERSHIP_ENDED: Final = (LeaseLost, PositionLost)
 """Exceptions that `JobRunner.lead` raises when another process has taken over or is about to."""
 
 CRON_ALIASES: Final = {
@@ -407,7 +407,7 @@ class JobRunner(Generic[G]):
         answer = await retrier.txn(Txn((*guard.proof, allowed, is_latest), writes, reads))
         if answer.succeeded:
             return mine
-        check_place(answer, guard.fence)
+        check_position(answer, guard.fence)
         found = answer.range(1).first
         if found is None or (run := parse_run(found)).fence != guard.fence:
             return None
@@ -422,7 +422,7 @@ class JobRunner(Generic[G]):
         except OutcomeUnknown as unknown:
             raise guard._loss() from unknown
         if not answer.succeeded:
-            check_place(answer, guard.fence)
+            check_position(answer, guard.fence)
 
 
 # --- The job

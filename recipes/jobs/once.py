@@ -32,7 +32,7 @@ from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Ownership, PlaceLost, WaitQueue, check_place, election_rules
+from coord.recipes._base.wait_queue import Ownership, PositionLost, WaitQueue, check_position, election_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.runs import JobRun, RunOutcome, new_run, parse_run
 from coord.recipes.jobs.skipping import enter_or_skip
@@ -98,7 +98,7 @@ class OnceJob(Generic[G]):
             result = await retrier.txn(Txn(compares, (Put(self._state, run._encode()),), reads))
             if result.succeeded:
                 break
-            check_place(result, guard.fence)
+            check_position(result, guard.fence)
             seen = result.range(1).first
             if seen is not None and (run := parse_run(seen)).fence == guard.fence:
                 break  # an earlier attempt was applied but its response was lost
@@ -130,7 +130,7 @@ class OnceJob(Generic[G]):
         async def delete(guard: G, retrier: Retrier) -> None:
             result, _ = await retrier.resolve(Txn(guard.proof, (Delete(self._state),), (Get(self._state),)))
             if not result.succeeded and result.range(0).items:
-                raise PlaceLost
+                raise PositionLost
 
         guard, _ = await take_and_prepare(self._queue, by, options, self._make_guard, delete)
         await guard._release()

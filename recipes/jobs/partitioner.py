@@ -38,7 +38,7 @@ from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, Shard
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase
-from coord.recipes._base.keys import looks_like_place, quoted
+from coord.recipes._base.keys import looks_like_contender, quoted
 from coord.recipes._base.mirror import DiffMirror
 from coord.recipes._base.retry import ATTEMPT_SECONDS, grace_period_end
 from coord.recipes._base.view import AsyncLiveView
@@ -153,8 +153,8 @@ class GroupMirror(DiffMirror[Any]):
     def _record(self, item: KeyValue, exists: bool) -> bytes:
         keys, key = self.keys, item.key
         if key.startswith(keys.shards):
-            number, _, place = key.removeprefix(keys.shards).partition(b"/")
-            if number.isdigit() and len(number) < 10 and looks_like_place(place):
+            number, _, contender = key.removeprefix(keys.shards).partition(b"/")
+            if number.isdigit() and len(number) < 10 and looks_like_contender(contender):
                 if exists:
                     self.owners[int(number)] = item
                 elif self.owners.get(int(number), item).key == key:

@@ -40,7 +40,7 @@ class JobRun:
         result: The job's return value, decoded from JSON.
         due: When the run was scheduled, or 0 for a job without a schedule.
         fence: The fencing token of the owner.
-        place: The last segment of the owner's key.
+        contender: The last segment of the owner's key.
     """
 
     outcome: RunOutcome
@@ -52,11 +52,11 @@ class JobRun:
     result: Any = None
     due: float = 0.0
     fence: int = 0
-    place: str = ""
+    contender: str = ""
 
     def _encode(self) -> bytes:
         fields = {"outcome": self.outcome.value, "by": json.loads(self.by.raw), "began": round(self.began, 3)}
-        fields |= {"tries": self.attempts, "fence": self.fence, "place": self.place}
+        fields |= {"tries": self.attempts, "fence": self.fence, "place": self.contender}
         optional = {"ended": round(self.ended, 3), "error": self.error, "due": self.due}
         fields |= {name: value for name, value in optional.items() if value}
         if self.result is not None:
@@ -72,14 +72,16 @@ class JobRun:
 
     def _judged(self, queue: Iterable[KeyValue]) -> JobRun:
         """Return this run, marked as LOST if it is unfinished and its owner's key is no longer in `queue`."""
-        alive = any(item.create_revision == self.fence and item.name.endswith(f"/{self.place}") for item in queue)
+        alive = any(item.create_revision == self.fence and item.name.endswith(f"/{self.contender}") for item in queue)
         return self if alive or self.outcome is not RunOutcome.RUNNING else replace(self, outcome=RunOutcome.LOST)
 
 
 def new_run(guard: GuardBase, by: bytes, began: float, attempts: int = 1, due: float = 0.0) -> JobRun:
     """Return the record of a run that the holder of `guard` is starting."""
-    place = guard.key.rpartition(b"/")[2].decode()
-    return JobRun(RunOutcome.RUNNING, parse_owner(by), began, 0.0, attempts, due=due, fence=guard.fence, place=place)
+    contender = guard.key.rpartition(b"/")[2].decode()
+    return JobRun(
+        RunOutcome.RUNNING, parse_owner(by), began, 0.0, attempts, due=due, fence=guard.fence, contender=contender
+    )
 
 
 def parse_run(item: KeyValue) -> JobRun:
@@ -100,7 +102,7 @@ def parse_run(item: KeyValue) -> JobRun:
             result=fields.get("result"),
             due=float(fields.get("due", 0.0)),
             fence=int(fields["fence"]),
-            place=str(fields["place"]),
+            contender=str(fields["place"]),
         )
     except PARSE_ERRORS as error:
         raise UsageError(f"the value of {item.name!r} is not a job run record: {item.value[:80]!r}") from error

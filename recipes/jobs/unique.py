@@ -27,7 +27,7 @@ from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Ownership, WaitQueue, check_place, lock_rules
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, check_position, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.skipping import already_running, enter_or_skip
 
@@ -64,7 +64,7 @@ class UniqueRuns(Generic[G]):
     async def _wait_for_next_period(self, guard: G, retrier: Retrier, *, wait: bool) -> None:
         while True:
             seen = await retrier.txn(Txn(then=(Get(guard.key, keys_only=True), Get(self._done, keys_only=True))))
-            check_place(seen, guard.fence)
+            check_position(seen, guard.fence)
             if not seen.range(1).items:
                 guard._session.check()
                 return

@@ -207,7 +207,7 @@ class AsyncAcquirable(AsyncGuarded[A]):
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        return lock_contenders(await run_async(self._queue(backend).places(call_deadline(backend, timeout), limit)))
+        return lock_contenders(await run_async(self._queue(backend).contenders(call_deadline(backend, timeout), limit)))
 
     @staticmethod
     def _wait_time(timeout: Timeout) -> Timeout:

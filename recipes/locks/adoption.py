@@ -64,8 +64,8 @@ class AsyncAdoption(AsyncAcquirable[AsyncGuard]):
         self._has_default_timeout = timeout is DEFAULT
 
     async def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> AsyncGuard:
-        def own(place: Ownership, value: bytes) -> AsyncGuard:
-            guard = AsyncGuard(backend, self.name, place, self._on_lost)
+        def own(ownership: Ownership, value: bytes) -> AsyncGuard:
+            guard = AsyncGuard(backend, self.name, ownership, self._on_lost)
             guard._value = value
             return guard
 

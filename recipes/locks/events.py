@@ -10,7 +10,7 @@ from typing import Final
 from coord._core.keys import as_text
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in, valid_time
-from coord.recipes._base.keys import HANDED_OVER, RWLOCKS, SEMAPHORES, PlaceIn, place_in, writers_of
+from coord.recipes._base.keys import HANDED_OVER, RWLOCKS, SEMAPHORES, WaitQueueId, wait_queue_of, writers_of
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes._base.processes import ProcessInfo
 from coord.recipes.locks.permits import count_admitted, parse_demand
@@ -35,7 +35,7 @@ _SENTENCES: Final = {  # for a lock, and for an election
 
 @dataclass(slots=True, eq=False)
 class _Contender:
-    place: PlaceIn
+    queue_id: WaitQueueId
     item: KeyValue
     owner: OwnerInfo
     is_candidate: bool
@@ -47,7 +47,7 @@ class _Contender:
 
     @property
     def writes(self) -> bool:
-        return self.item.key.startswith(writers_of(self.place.name) + b"/")
+        return self.item.key.startswith(writers_of(self.queue_id.name) + b"/")
 
     @property
     def requested_at(self) -> float:
@@ -55,10 +55,10 @@ class _Contender:
 
     @property
     def what(self) -> str:
-        name = as_text(self.place.name)
-        if self.place.recipe == RWLOCKS:
+        name = as_text(self.queue_id.name)
+        if self.queue_id.recipe == RWLOCKS:
             return f"{name} for {'writing' if self.writes else 'reading'}"
-        if self.place.recipe == SEMAPHORES:
+        if self.queue_id.recipe == SEMAPHORES:
             permits = parse_demand(self.item.value).permits
             return f"{'a permit' if permits == 1 else f'{permits} permits'} of {name}"
         return name
@@ -72,7 +72,7 @@ class LockDecoder(Decoder):
     def __init__(self, leases: Leases) -> None:
         super().__init__(leases)
         self._contenders: dict[bytes, _Contender] = {}
-        self._queues: dict[PlaceIn, dict[bytes, _Contender]] = {}  # each in order of arrival
+        self._queues: dict[WaitQueueId, dict[bytes, _Contender]] = {}  # each in order of arrival
 
     def prefixes(self, name: bytes) -> Iterable[bytes]:
         """See `Decoder.prefixes`."""
@@ -86,37 +86,37 @@ class LockDecoder(Decoder):
         """See `Decoder.restore`."""
         for item in sorted(items, key=lambda item: item.create_revision):
             self._add(item)
-        for place in self._queues:
-            self._admit(place)
+        for queue_id in self._queues:
+            self._admit(queue_id)
         for each in self._contenders.values():
             event = self._event(revision, each, "holding" if each.holds else "waiting")
             yield event._replace(earliest=valid_time(each.requested_at))
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
         """See `Decoder.decode`."""
-        predecessors: dict[PlaceIn, str] = {}
+        predecessors: dict[WaitQueueId, str] = {}
         for change in changes:
             known = self._contenders.get(change.item.key)
             if known is None:
                 if change.kind is EventKind.PUT and (added := self._add(change.item)):
-                    predecessors.setdefault(added.place, "")
+                    predecessors.setdefault(added.queue_id, "")
                     label = f" ({added.owner.label})" if added.owner.label and not added.has_custom_value else ""
                     yield self._event(revision, added, "requested", label, at=added.requested_at)
             elif change.kind is EventKind.PUT:
                 yield from self._update(revision, known, change.item)
             else:
                 yield (event := self._remove(revision, known))
-                predecessors[known.place] = event.who if known.holds else predecessors.get(known.place, "")
-        for place, predecessor in predecessors.items():
-            for each in self._admit(place):
+                predecessors[known.queue_id] = event.who if known.holds else predecessors.get(known.queue_id, "")
+        for queue_id, predecessor in predecessors.items():
+            for each in self._admit(queue_id):
                 yield self._event(revision, each, "acquired", predecessor and f" after {predecessor}")
 
     def _add(self, item: KeyValue) -> _Contender | None:
-        if (place := place_in(item)) is None:
+        if (queue_id := wait_queue_of(item)) is None:
             return None
-        added = _Contender(place, item, parse_owner(item.value), is_candidate=False)
-        added.is_candidate = not place.recipe and (added.owner.candidate or added.has_custom_value)
-        self._contenders[item.key] = self._queues.setdefault(place, {})[item.key] = added
+        added = _Contender(queue_id, item, parse_owner(item.value), is_candidate=False)
+        added.is_candidate = not queue_id.recipe and (added.owner.candidate or added.has_custom_value)
+        self._contenders[item.key] = self._queues.setdefault(queue_id, {})[item.key] = added
         return added
 
     def _update(self, revision: int, known: _Contender, item: KeyValue) -> Iterator[HistoryEvent]:
@@ -124,7 +124,7 @@ class LockDecoder(Decoder):
         if item.value == before.value:
             return
         if not item.value.startswith(HANDED_OVER):
-            known.is_candidate = not known.place.recipe
+            known.is_candidate = not known.queue_id.recipe
             yield self._event(revision, known, "proclaimed")
         elif known.owner.task == "detached":
             yield self._event(revision, known, "handed_over")
@@ -132,22 +132,22 @@ class LockDecoder(Decoder):
             yield self._event(revision, known, "adopted", at=known.requested_at)
 
     def _remove(self, revision: int, gone: _Contender) -> HistoryEvent:
-        queue = self._queues[gone.place]
+        queue = self._queues[gone.queue_id]
         del self._contenders[gone.item.key], queue[gone.item.key]
         if not queue:
-            del self._queues[gone.place]
+            del self._queues[gone.queue_id]
         lease_ended = self._leases.has_ended(gone.item.lease)
         if not gone.holds:
             return self._event(revision, gone, "withdrew", ": its lease ended" if lease_ended else "")
         action = "ended" if lease_ended is None else "lease_ended" if lease_ended else "released"
         return self._event(revision, gone, action)
 
-    def _admit(self, place: PlaceIn) -> list[_Contender]:
+    def _admit(self, queue_id: WaitQueueId) -> list[_Contender]:
         """Mark and return the waiters that have become holders."""
-        queue, count = self._queues.get(place, {}).values(), 1
-        if place.recipe == SEMAPHORES:
+        queue, count = self._queues.get(queue_id, {}).values(), 1
+        if queue_id.recipe == SEMAPHORES:
             count = count_admitted(parse_demand(each.item.value) for each in queue)
-        elif place.recipe == RWLOCKS:
+        elif queue_id.recipe == RWLOCKS:
             count = max(1, sum(1 for _ in takewhile(lambda each: not each.writes, queue)))
         admitted = [each for each in islice(queue, count) if not each.holds]
         for each in admitted:
@@ -163,8 +163,8 @@ class LockDecoder(Decoder):
             who = f"{value} on {process}" if process else value
         return new_event(
             revision,
-            "election" if of.is_candidate else _KINDS[of.place.recipe],
-            as_text(of.place.name),
+            "election" if of.is_candidate else _KINDS[of.queue_id.recipe],
+            as_text(of.queue_id.name),
             action,
             _SENTENCES[action][of.is_candidate].format(who=who, what=of.what) + suffix,
             by=process,

@@ -28,9 +28,9 @@ from coord.recipes._base.keys import (
     RWLOCKS,
     SEMAPHORES,
     is_reserved,
-    looks_like_place,
+    looks_like_contender,
     own_range,
-    place_in,
+    wait_queue_of,
 )
 from coord.recipes._base.retry import read_keys
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
@@ -123,8 +123,8 @@ class LockGraph:
 
         `items` must include the contenders. Other keys are ignored.
         """
-        places = _group({item.key: item for item in items}.values())
-        locks = [_lock(name, kind, found) for (name, kind), found in places.items()]
+        queues = _group({item.key: item for item in items}.values())
+        locks = [_lock(name, kind, found) for (name, kind), found in queues.items()]
         return cls(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
 
     def waits(self) -> list[LockWait]:
@@ -227,7 +227,7 @@ async def list_keys(
 
 def _may_contend(key: bytes) -> bool:
     name, _, tail = key.rpartition(b"/")
-    return looks_like_place(tail) and (not is_reserved(name) or name.split(b"/")[1:2] in ([RWLOCKS], [SEMAPHORES]))
+    return looks_like_contender(tail) and (not is_reserved(name) or name.split(b"/")[1:2] in ([RWLOCKS], [SEMAPHORES]))
 
 
 async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, deadline: float | None) -> LockGraph:
@@ -240,11 +240,11 @@ async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, 
 
 def _group(items: Iterable[KeyValue]) -> dict[tuple[bytes, str], list[KeyValue]]:
     """Return the contenders of each lock, oldest first, by its name and kind."""
-    places: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
+    queues: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
     for item in sorted(items, key=lambda item: (item.create_revision, item.key)):
-        if (place := place_in(item)) is not None:
-            places[place.name, _KINDS[place.recipe]].append(item)
-    return places
+        if (queue_id := wait_queue_of(item)) is not None:
+            queues[queue_id.name, _KINDS[queue_id.recipe]].append(item)
+    return queues
 
 
 _KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}

@@ -25,7 +25,7 @@ from coord.recipes._base.keys import both_of, check_unreserved
 from coord.recipes._base.names import encode_name
 from coord.recipes._base.wait_queue import (
     Ownership,
-    PlaceLost,
+    PositionLost,
     QueueRules,
     Turn,
     WaitQueue,
@@ -80,18 +80,18 @@ async def take_all(
         try:
             for member in members:
                 kept.append(await WaitQueue(backend, member.rules).take_with(session, value, options, Turn))
-            won = {member: each.place for member, each in zip(members, kept, strict=True)}
+            won = {member: each.ownership for member, each in zip(members, kept, strict=True)}
             # The first key may have been deleted during the wait for the last.
             retrier = options.retrier(backend, session)
             if len(kept) > 1 and not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
-                raise PlaceLost
+                raise PositionLost
             session.check()
             owner = own(won)
             for each in kept:
-                backend.hold(each.place.ticket, owner)
+                backend.hold(each.ownership.ticket, owner)
             return owner
         except BaseException:
-            await backend.withdraw(*(each.place.ticket for each in kept))
+            await backend.withdraw(*(each.ownership.ticket for each in kept))
             raise
 
     return await with_session(backend, options, attempt, b", ".join(each.name for each in members))
@@ -141,7 +141,7 @@ class MultiGuardBase(GuardBase):
         """Transaction conditions that are true only while this guard holds all of its locks."""
         return proof_of(self._won)
 
-    def _places(self) -> Iterable[Ownership]:
+    def _ownerships(self) -> Iterable[Ownership]:
         return self._won.values()
 
     async def _withdraw(self) -> bool:
@@ -215,6 +215,6 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
         deadline = call_deadline(backend, timeout)
         for name, mode in self._members:
             everybody = WaitQueue(backend, lock_rules(name) if mode == "lock" else writer_rules(name))
-            if places := await run_async(everybody.places(deadline, limit)):
-                return lock_contenders(places) if mode == "lock" else rwlock_contenders(name, places)
+            if contenders := await run_async(everybody.contenders(deadline, limit)):
+                return lock_contenders(contenders) if mode == "lock" else rwlock_contenders(name, contenders)
         return []

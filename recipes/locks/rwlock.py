@@ -33,7 +33,9 @@ class _AsyncSide(AsyncAcquirable[AsyncGuard]):
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
         everybody = WaitQueue(backend, writer_rules(self._key))
-        return rwlock_contenders(self._key, await run_async(everybody.places(call_deadline(backend, timeout), limit)))
+        return rwlock_contenders(
+            self._key, await run_async(everybody.contenders(call_deadline(backend, timeout), limit))
+        )
 
 
 class AsyncReadLock(_AsyncSide):

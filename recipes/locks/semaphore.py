@@ -20,7 +20,7 @@ from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Place, WaitQueue, deletions_of, permit_rules
+from coord.recipes._base.wait_queue import Position, WaitQueue, deletions_of, permit_rules
 from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 from coord.recipes.locks.permits import Demand, count_admitted, parse_demand
@@ -52,7 +52,7 @@ class PermitQueue(WaitQueue):
         everybody = [*queue, self._demand]
         return count_admitted(everybody) == len(everybody)
 
-    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Place:
+    async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Position:
         return await super()._join(ticket, self._demand.add_to(value), retrier)
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
@@ -144,5 +144,5 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
         return semaphore_contenders(
-            await run_async(self._queue(backend).places(call_deadline(backend, timeout), limit))
+            await run_async(self._queue(backend).contenders(call_deadline(backend, timeout), limit))
         )

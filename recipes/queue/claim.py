@@ -27,14 +27,14 @@ class Claim:
     `CallTimeout` or `OutcomeUnknown`.
 
     Attributes:
-        place: The key of the claim and its fencing token.
+        ownership: The key of the claim and its fencing token.
         entry: The job's position, with the current attempt counted.
         content: The job's payload.
     """
 
     backend: Backend
     requeuer: Requeuer
-    place: Ownership
+    ownership: Ownership
     entry: QueueEntry
     content: Content
     _unconfirmed: set[bool] = field(default_factory=set)  # the `deletes` of requests whose outcome is unknown
@@ -53,9 +53,9 @@ class Claim:
         return await self._settle(self.requeuer.return_ops(entry), deadline)
 
     async def _settle(self, ops: tuple[Op, ...], deadline: float | None, *, deletes: bool = False) -> bool:
-        ticket, keys = self.place.ticket, self.requeuer.keys
+        ticket, keys = self.ownership.ticket, self.requeuer.keys
         request = Txn(
-            (owns(ticket.key, self.place.fence),),
+            (owns(ticket.key, self.ownership.fence),),
             (Delete(ticket.key), Delete(keys.taken_key(self.entry.job)), *ops),
             (Get(keys.job_key(self.entry.job), keys_only=True),),
         )

@@ -19,7 +19,7 @@ from coord.ops import Delete, Get, Txn
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Ownership, PlaceLost, Turn, with_session
+from coord.recipes._base.wait_queue import Ownership, PositionLost, Turn, with_session
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.cursor import Cursor
@@ -166,13 +166,17 @@ class Consumer:
         entry = QueueEntry(job) if parsed is None else parsed[0]
         return await self._claim(Ownership(ticket, key.create_revision), entry, found.range(1).first, retrier)
 
-    async def _claim(self, place: Ownership, entry: QueueEntry, content: KeyValue | None, retrier: Retrier) -> Claim:
+    async def _claim(
+        self, ownership: Ownership, entry: QueueEntry, content: KeyValue | None, retrier: Retrier
+    ) -> Claim:
         if content is not None:
-            return Claim(self._lasting, self._requeuer, place, entry, parse_content(content.value))
+            return Claim(self._lasting, self._requeuer, ownership, entry, parse_content(content.value))
         logger.warning("removing job %r from queue %r because it has no content", entry.job, self._keys.queue)
-        still_claimed = owns(place.ticket.key, place.fence)
-        await retrier.txn(Txn((still_claimed,), (Delete(self._keys.taken_key(entry.job)), Delete(place.ticket.key))))
-        raise PlaceLost
+        still_claimed = owns(ownership.ticket.key, ownership.fence)
+        await retrier.txn(
+            Txn((still_claimed,), (Delete(self._keys.taken_key(entry.job)), Delete(ownership.ticket.key)))
+        )
+        raise PositionLost
 
     async def _wait_for_job(self, ticket: Ticket, cursor: Cursor, options: AcquireOptions, retrier: Retrier) -> Claim:
         """Wait to become the first idle consumer, then wait for a job."""
@@ -184,7 +188,7 @@ class Consumer:
                 result = await self._take_available(ticket, cursor, page, retrier)
             return result
         finally:
-            await self._backend.withdraw(turn.place.ticket)
+            await self._backend.withdraw(turn.ownership.ticket)
 
     async def _wait_for_change(self, page: HeadPage, retrier: Retrier) -> HeadPage | None:
         """Wait until a job may be available. Return the new page if the events determine it, otherwise None."""

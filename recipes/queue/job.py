@@ -59,7 +59,7 @@ class JobBase(GuardBase, Generic[ItemT]):
         self._claim = claim
         self._backoff = backoff
         self._max_hold = visibility_timeout
-        super().__init__(claim.backend, claim.requeuer.keys.queue, claim.place, on_lost)
+        super().__init__(claim.backend, claim.requeuer.keys.queue, claim.ownership, on_lost)
 
     @cached_property
     def item(self) -> ItemT:

@@ -20,7 +20,7 @@ from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import PlaceLost, Turn, WaitQueue, election_rules, with_session
+from coord.recipes._base.wait_queue import PositionLost, Turn, WaitQueue, election_rules, with_session
 from coord.recipes._base.waiting import AcquireOptions, WaitLimit
 from coord.recipes.queue.depth import wait_for_depth
 from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys
@@ -116,10 +116,10 @@ class Producer:
         turn = await self._waiting.take_with(session, b"", options._replace(wait=True), Turn)
         try:
             await self._wait_for_space(retrier, options)
-            still_first = owns(turn.place.ticket.key, turn.place.fence)
+            still_first = owns(turn.ownership.ticket.key, turn.ownership.fence)
             return await self._put(session, job, options, (still_first,))
         finally:
-            await self._backend.withdraw(turn.place.ticket)
+            await self._backend.withdraw(turn.ownership.ticket)
 
     async def _wait_for_space(self, retrier: Retrier, options: AcquireOptions) -> None:
         limit = WaitLimit(options.deadline, options.wait)
@@ -151,7 +151,7 @@ class Producer:
                 raise OutcomeUnknown("the producer's lease expired; the job may or may not have been enqueued")
             found = None if job.dedup_key is None else result.range(1).first
             if not not_applied or found is None or found == expired:
-                raise PlaceLost
+                raise PositionLost
             if (original := self._original(found)) is not None:
                 # After a retry the receipt is dropped; otherwise a late request could enqueue the job once the key has
                 # expired.

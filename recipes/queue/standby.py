@@ -12,7 +12,7 @@ from coord._core.model import KeyValue
 from coord.errors import CallTimeout, Compacted
 from coord.ops import Delete, Txn
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, deletions_of, election_rules
+from coord.recipes._base.wait_queue import PositionLost, WaitQueue, deletions_of, election_rules
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.requeue import Requeuer
 
@@ -35,7 +35,7 @@ class Standby(WaitQueue):
         self._requeuer = requeuer
 
     async def _wait_gone(self, blockers: Sequence[KeyValue], own: bytes, from_revision: int, retrier: Retrier) -> None:
-        """Also raise `PlaceLost` if a job is left waiting, so that the call starts over and takes it."""
+        """Also raise `PositionLost` if a job is left waiting, so that the call starts over and takes it."""
         targets = deletions_of(blockers[0].key, own)
         with closing(self._backend.watch(targets, from_revision=from_revision)) as watch, suppress(Compacted):
             while True:
@@ -48,7 +48,7 @@ class Standby(WaitQueue):
                     return
                 if await self._has_work(retrier):
                     await self._remove_first(retrier)
-                    raise PlaceLost
+                    raise PositionLost
 
     async def _has_work(self, retrier: Retrier) -> bool:
         page = self._head.parse_page(await retrier.txn(Txn(then=self._head.read_ops(limit=1))))
@@ -56,6 +56,6 @@ class Standby(WaitQueue):
 
     async def _remove_first(self, retrier: Retrier) -> None:
         """Let the second waiter watch for jobs. If the first one is not stuck after all, both do until it has a job."""
-        for first in await retrier.repeat(lambda deadline: self.places(deadline, limit=1)):
+        for first in await retrier.repeat(lambda deadline: self.contenders(deadline, limit=1)):
             logger.debug("replacing the first idle consumer of queue %r, %r", self._head.keys.queue, first.key)
             await retrier.txn(Txn(then=(Delete(first.key),)))

@@ -18,7 +18,7 @@ from coord._core.waiting import Listen
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError, WaitTimeout
 from coord.ops import Get
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 STATE = RangeResult(Header(revision=50), (KeyValue(b"a", b"1"), KeyValue(b"b", b"2")))
 GONE = Compacted("compacted", code=11, text="compacted", compact_revision=40)
@@ -61,7 +61,7 @@ class FakeBackend(DirectBackend):
     """A backend that receives no events during a wait."""
 
     def __init__(self) -> None:
-        super().__init__(Place(), 1)
+        super().__init__(Sandbox(), 1)
         self._hub = self.fake = FakeHub()
         self.reads = 0
 

@@ -9,7 +9,7 @@ import pytest
 
 from coord.errors import OutcomeUnknown
 from coord.ops import Txn
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: Callable[[], object] = int) -> None:
@@ -27,8 +27,8 @@ def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: C
     client._commit = lossy  # type: ignore[method-assign]  # stands in for the network
 
 
-def place_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Place:
+def place_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
     """Return a place whose virtual clock also drives `time.time`."""
-    place = Place()
-    monkeypatch.setattr("time.time", lambda: 1_700_000_000.0 + place.clock.now())
-    return place
+    sandbox = Sandbox()
+    monkeypatch.setattr("time.time", lambda: 1_700_000_000.0 + sandbox.clock.now())
+    return sandbox

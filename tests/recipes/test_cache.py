@@ -12,7 +12,7 @@ from coord.ops import Delete, Txn
 from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheChange
 from tests.recipes.config.stepped import Client
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 def catch_up(cache: KeyCache | AsyncKeyCache) -> list[CacheChange]:
@@ -27,16 +27,16 @@ def catch_up(cache: KeyCache | AsyncKeyCache) -> list[CacheChange]:
     return changes
 
 
-def delete(place: Place, key: bytes) -> int:
-    return place.server.txn(Txn(then=(Delete(key),))).header.revision
+def delete(sandbox: Sandbox, key: bytes) -> int:
+    return sandbox.server.txn(Txn(then=(Delete(key),))).header.revision
 
 
 def test_lookups_send_no_request() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app/b", b"2")
-    place.server.put(b"app/a", b"1")
-    place.server.put(b"apq", b"?")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"app/b", b"2")
+    sandbox.server.put(b"app/a", b"1")
+    sandbox.server.put(b"apq", b"?")
     with KeyCache(client, "app/") as cache:
         client.requests.clear()
         assert cache["app/a"].value == b"1"
@@ -57,46 +57,46 @@ def test_lookups_send_no_request() -> None:
 
 
 def test_one_key() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app", b"1")
-    place.server.put(b"app/x", b"1")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"app", b"1")
+    sandbox.server.put(b"app/x", b"1")
     with KeyCache(client, "app", prefix=False) as cache:
         assert list(cache) == [b"app"]
-        place.server.put(b"app", b"2")
+        sandbox.server.put(b"app", b"2")
         assert [change.after and change.after.value for change in catch_up(cache)] == [b"2"]
         assert cache["app"].value == b"2"
 
 
 def test_changes_begin_with_the_existing_keys() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app/a", b"1")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"app/a", b"1")
     with KeyCache(client, "app/") as cache:
         changes = cache.changes()
         assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
         before = cache["app/a"]
-        revision = delete(place, b"app/a")
+        revision = delete(sandbox, b"app/a")
         catch_up(cache)
         assert next(changes) == CacheChange(b"app/a", before, None, revision)
 
 
 def test_waiting_for_own_writes() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     with KeyCache(client, "app/") as cache:
-        place.server.put(b"elsewhere", b"1")
+        sandbox.server.put(b"elsewhere", b"1")
         client.requests.clear()
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1, "the revision is known already"
-        place.server.put(b"app/a", b"1")
+        sandbox.server.put(b"app/a", b"1")
         with pytest.raises(WaitTimeout, match="to reach revision 3") as caught:
             cache.wait_for(3, timeout=0)
         assert caught.value.revision == 3
-        place.server.put(b"app/b", b"1")
-        delete(place, b"app/b")
+        sandbox.server.put(b"app/b", b"1")
+        delete(sandbox, b"app/b")
         catch_up(cache)
         catch_up(cache)
         catch_up(cache)
@@ -106,32 +106,32 @@ def test_waiting_for_own_writes() -> None:
 
 
 def test_events_before_a_confirmed_revision_are_ignored() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     with KeyCache(client, "app/") as cache:
-        place.server.put(b"app/a", b"1")
-        revision = delete(place, b"app/a")
+        sandbox.server.put(b"app/a", b"1")
+        revision = delete(sandbox, b"app/a")
         assert cache.wait_for(revision).revision == revision
         assert catch_up(cache) == []
         assert (cache.revision, len(cache)) == (revision, 0)
 
 
 def test_age() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     with KeyCache(client, "app/") as cache:
         assert (cache.age, cache.stale) == (0, False)
-        place.clock.move_to(place.clock.now() + 21)
+        sandbox.clock.move_to(sandbox.clock.now() + 21)
         assert (cache.age, cache.stale) == (21, True), "the watch has not been confirmed"
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Place(), 1)
+    client = Client(Sandbox(), 1)
     with pytest.raises(UsageError):
         KeyCache(client, "", prefix=False)
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/").revision  # noqa: B018  # looking is what fails
     with KeyCache(client, "") as everything:
-        client.place.server.put(b"anything", b"")
+        client.sandbox.server.put(b"anything", b"")
         catch_up(everything)
         assert list(everything) == [b"anything"]

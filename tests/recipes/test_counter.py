@@ -11,41 +11,41 @@ from coord.recipes._base.change_log import CACHED_NAMES
 from coord.recipes._blocking.counter import Counter
 from coord.recipes.counter import StoredCounter
 from tests.recipes.faults import lose_responses, place_with_wall_clock
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 NUMBER = b"coord/counters/stock"
 
 
-def stored(place: Place) -> bytes:
-    return place.server.range(Get(NUMBER)).items[0].value
+def stored(sandbox: Sandbox) -> bytes:
+    return sandbox.server.range(Get(NUMBER)).items[0].value
 
 
 def test_updates() -> None:
-    place = Place()
-    one, two = Counter(place.client(), "stock"), Counter(place.client(), "stock")
+    sandbox = Sandbox()
+    one, two = Counter(sandbox.client(), "stock"), Counter(sandbox.client(), "stock")
     assert one.get() == 0
     assert [one.add(), one.add(5), two.add(-2), one.subtract(), two.subtract(10)] == [1, 6, 4, 3, -7]
     one.set(40)
     assert two.update(lambda value: value * 2) == 80
     assert (one.compare_and_set(80, 5), one.compare_and_set(80, 6)) == (True, False)
     assert two.get() == 5
-    assert stored(place) == b"5"
+    assert stored(sandbox) == b"5"
     assert repr(one) == "<Counter 'stock'>"
 
 
 def test_numbers_have_no_size_limit() -> None:
-    counter = Counter(Place().client(), "stock", start=2**64)
+    counter = Counter(Sandbox().client(), "stock", start=2**64)
     assert counter.add(10**30) == 2**64 + 10**30
 
 
 def test_bounds() -> None:
-    place = Place()
-    stock = Counter(place.client(), "stock", start=2, minimum=0, maximum=5)
+    sandbox = Sandbox()
+    stock = Counter(sandbox.client(), "stock", start=2, minimum=0, maximum=5)
     assert stock.subtract(2) == 0
     with pytest.raises(OutOfBounds, match="cannot go from 0 to -1") as caught:
         stock.subtract()
     assert (caught.value.value, caught.value.minimum, caught.value.maximum) == (0, 0, 5)
-    Counter(place.client(), "stock").set(4)
+    Counter(sandbox.client(), "stock").set(4)
     assert stock.add() == 5  # the last known value was outdated
     with pytest.raises(OutOfBounds):
         stock.add()
@@ -53,8 +53,8 @@ def test_bounds() -> None:
 
 
 def test_an_error_of_the_function_changes_nothing() -> None:
-    place = Place()
-    counter = Counter(place.client(), "stock")
+    sandbox = Sandbox()
+    counter = Counter(sandbox.client(), "stock")
 
     def fails(value: int) -> int:
         raise KeyError(value)
@@ -67,41 +67,41 @@ def test_an_error_of_the_function_changes_nothing() -> None:
 
 
 def test_an_addition_costs_one_request_however_many_clients_compete() -> None:
-    place = Place()
-    clients = [place.client() for _ in range(32)]
+    sandbox = Sandbox()
+    clients = [sandbox.client() for _ in range(32)]
     for client in clients:
         Counter(client, "other").add()  # creates the client's receipt
         client.requests.clear()
     assert [Counter(client, "stock").add() for _ in range(10) for client in clients] == list(range(1, 321))
     folds = 320 // StoredCounter.fold_after
     assert sum(len(client.requests) for client in clients) <= 320 + folds
-    assert len(place.server.keys(NUMBER)) <= StoredCounter.fold_after
+    assert len(sandbox.server.keys(NUMBER)) <= StoredCounter.fold_after
 
 
 def test_each_pending_change_keeps_its_own_bounds() -> None:
-    place = Place()
-    low, high = Counter(place.client(), "stock", maximum=2), Counter(place.client(), "stock", maximum=9)
+    sandbox = Sandbox()
+    low, high = Counter(sandbox.client(), "stock", maximum=2), Counter(sandbox.client(), "stock", maximum=9)
     assert [low.add(), high.add(4)] == [1, 5]
     with pytest.raises(OutOfBounds, match="cannot go from 5 to 6"):
         low.add()  # its cached value allows the change, so it is appended and rejected by the replay
     assert [high.add(), low.get()] == [6, 6]
     assert not low.compare_and_set(5, 0)
     assert high.compare_and_set(6, 7)
-    assert place.server.keys(NUMBER) == [NUMBER]
+    assert sandbox.server.keys(NUMBER) == [NUMBER]
 
 
 def test_a_client_does_not_overwrite_a_pending_change_that_it_has_forgotten() -> None:
-    place = Place()
-    client = place.client()
-    assert [Counter(place.client(), "stock").add(), Counter(client, "stock").add(10)] == [1, 11]
+    sandbox = Sandbox()
+    client = sandbox.client()
+    assert [Counter(sandbox.client(), "stock").add(), Counter(client, "stock").add(10)] == [1, 11]
     for user in range(CACHED_NAMES):
         Counter(client, f"user/{user}").get()
     assert Counter(client, "stock").add(100) == 111
 
 
 def test_a_lost_response_is_recovered_although_others_have_folded_the_change() -> None:
-    place = Place()
-    client, other = place.client(), Counter(place.client(), "stock")
+    sandbox = Sandbox()
+    client, other = sandbox.client(), Counter(sandbox.client(), "stock")
     Counter(client, "stock").add()
     other.add()
     lose_responses(client, True, then=lambda: other.set(other.get() + 100))
@@ -111,52 +111,52 @@ def test_a_lost_response_is_recovered_although_others_have_folded_the_change() -
 
 def test_a_counter_restarts_after_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys expire one by one, and none of them may count early or late."""
-    place = place_with_wall_clock(monkeypatch)
+    sandbox = place_with_wall_clock(monkeypatch)
 
     def after(seconds: float) -> Counter:
-        place.clock.advance(seconds)
-        place.server.expire()
-        return Counter(place.client(), "stock", start=10, ttl="1h")
+        sandbox.clock.advance(seconds)
+        sandbox.server.expire()
+        return Counter(sandbox.client(), "stock", start=10, ttl="1h")
 
     assert [after(0).add(), after(3000).add(), after(599).add(), after(2).get()] == [11, 12, 13, 10]
     assert after(1000).get() == 10
-    assert NUMBER not in place.server.keys(NUMBER) != []
+    assert NUMBER not in sandbox.server.keys(NUMBER) != []
     assert [after(0).add(), after(3599).add(), after(2).add()] == [11, 12, 11]
     after(2 * 3600)
-    assert place.server.keys(b"") == []
+    assert sandbox.server.keys(b"") == []
 
 
 def test_an_idle_receipt_is_deleted() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     Counter(client, "stock").add()
     run_blocking(client.sleep(until=client.now() + 60))
-    assert place.server.keys(b"") == [NUMBER]
+    assert sandbox.server.keys(b"") == [NUMBER]
     assert Counter(client, "stock").add() == 2
 
 
 def test_a_foreign_value_is_reported() -> None:
-    place = Place()
-    place.server.put(NUMBER, b"many")
+    sandbox = Sandbox()
+    sandbox.server.put(NUMBER, b"many")
     with pytest.raises(UsageError, match="holds an invalid value"):
-        Counter(place.client(), "stock").add()
+        Counter(sandbox.client(), "stock").add()
 
 
 def test_an_unknown_outcome_is_reported() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lose_responses(client, *[False] * 100, skip=1)
     with pytest.raises(OutcomeUnknown):
         Counter(client, "stock").add(timeout=2)
-    assert place.server.keys(b"coord/counters/!receipts/") == []
-    client = place.client()
-    lose_responses(client, True, skip=1, then=lambda: place.server.revoke(client.sessions()[0].lease))
+    assert sandbox.server.keys(b"coord/counters/!receipts/") == []
+    client = sandbox.client()
+    lose_responses(client, True, skip=1, then=lambda: sandbox.server.revoke(client.sessions()[0].lease))
     with pytest.raises(OutcomeUnknown, match="the lease expired"):
         Counter(client, "stock").add()
 
 
 def test_a_timeout_means_that_nothing_was_changed() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     counter = Counter(client, "stock")
     counter.add()
     client.failures = [CallTimeout("late")] * 200
@@ -167,9 +167,9 @@ def test_a_timeout_means_that_nothing_was_changed() -> None:
 
 
 def test_after_a_revoked_lease_the_next_change_succeeds() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     counter = Counter(client, "stock")
     counter.add()
-    place.server.revoke(client.sessions()[0].lease)
+    sandbox.server.revoke(client.sessions()[0].lease)
     assert counter.add() == 2

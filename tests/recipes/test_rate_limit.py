@@ -12,7 +12,7 @@ from coord.errors import UsageError, WaitTimeout
 from coord.recipes._base.wait_queue import Turn, WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes._blocking.rate_limit import RateLimit
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 EPOCH = 1_000_000.0
 BUCKET = b"coord/rate-limits/mails"
@@ -21,28 +21,28 @@ BUCKET = b"coord/rate-limits/mails"
 class Wall:
     """A wall clock that runs with the simulated clock. `wrong` is its error in seconds."""
 
-    def __init__(self, place: Place) -> None:
-        self.place = place
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.sandbox = sandbox
         self.wrong = 0.0
 
     def __call__(self) -> float:
-        return EPOCH + self.place.clock.now() + self.wrong
+        return EPOCH + self.sandbox.clock.now() + self.wrong
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def sandbox() -> Sandbox:
+    return Sandbox()
 
 
 @pytest.fixture
-def wall(place: Place, monkeypatch: pytest.MonkeyPatch) -> Wall:
-    wall = Wall(place)
+def wall(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Wall:
+    wall = Wall(sandbox)
     monkeypatch.setattr(time, "time", wall)
     return wall
 
 
-def test_a_burst_and_then_the_rate(place: Place, wall: Wall) -> None:
-    client = place.client()
+def test_a_burst_and_then_the_rate(sandbox: Sandbox, wall: Wall) -> None:
+    client = sandbox.client()
     mails = RateLimit(client, "mails", 2, burst=3)
     began = client.now()
     for _ in range(3):
@@ -52,14 +52,14 @@ def test_a_burst_and_then_the_rate(place: Place, wall: Wall) -> None:
     mails.acquire(2)
     assert client.now() - began == pytest.approx(1.5, abs=1e-4)
     assert mails.available() == pytest.approx(0, abs=1e-4)
-    place.clock.advance(0.75)
+    sandbox.clock.advance(0.75)
     assert mails.available() == pytest.approx(1.5, abs=1e-4)
-    place.clock.advance(3600)
+    sandbox.clock.advance(3600)
     assert mails.available() == 3
 
 
-def test_a_rejected_call_consumes_no_tokens(place: Place, wall: Wall) -> None:
-    client, other = place.client(), place.client()
+def test_a_rejected_call_consumes_no_tokens(sandbox: Sandbox, wall: Wall) -> None:
+    client, other = sandbox.client(), sandbox.client()
     mails = RateLimit(client, "mails", 2, per="1h")
     assert mails.try_acquire()
     client.requests.clear()
@@ -70,34 +70,34 @@ def test_a_rejected_call_consumes_no_tokens(place: Place, wall: Wall) -> None:
     assert caught.value.retry_after == pytest.approx(1800, abs=1)
     with pytest.raises(WaitTimeout):
         mails.acquire(timeout=0)
-    place.clock.advance(1800)
+    sandbox.clock.advance(1800)
     assert mails.try_acquire()
     mails.reset()
     assert [mails.try_acquire() for _ in range(3)] == [True, True, False]
 
 
-def test_a_waiter_that_gives_up_leaves_no_reservation(place: Place, wall: Wall) -> None:
+def test_a_waiter_that_gives_up_leaves_no_reservation(sandbox: Sandbox, wall: Wall) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    mails, waiter = RateLimit(place.client(), "mails", 1), place.client()
+    mails, waiter = RateLimit(sandbox.client(), "mails", 1), sandbox.client()
     mails.acquire()
     for _ in range(3):
         waiter.while_waiting.append(interrupt)
         with pytest.raises(KeyboardInterrupt):
             RateLimit(waiter, "mails", 1).acquire()
-    assert place.server.keys(BUCKET + b"/") == []
-    place.clock.advance(1.001)
+    assert sandbox.server.keys(BUCKET + b"/") == []
+    sandbox.clock.advance(1.001)
     assert mails.try_acquire()
 
 
-def test_only_the_first_waiter_asks_for_tokens(place: Place, wall: Wall) -> None:
+def test_only_the_first_waiter_asks_for_tokens(sandbox: Sandbox, wall: Wall) -> None:
     def wait_behind() -> None:
         with pytest.raises(WaitTimeout) as caught:
             RateLimit(second, "mails", 1, per=4, burst=3).acquire(timeout=5)
         assert caught.value.retry_after == 4
 
-    first, second = place.client(), place.client()
+    first, second = sandbox.client(), sandbox.client()
     mails = RateLimit(first, "mails", 1, per=4, burst=3)
     mails.acquire(3)
     first.while_waiting.append(wait_behind)
@@ -105,15 +105,15 @@ def test_only_the_first_waiter_asks_for_tokens(place: Place, wall: Wall) -> None
     assert len(second.requests) < 10
 
 
-def test_a_caller_that_has_queued_lets_a_new_one_go_first_only_once(place: Place, wall: Wall) -> None:
+def test_a_caller_that_has_queued_lets_a_new_one_go_first_only_once(sandbox: Sandbox, wall: Wall) -> None:
     def leave() -> None:
-        place.clock.advance(1.05)
-        run_blocking(head.withdraw(turn.place.ticket))
+        sandbox.clock.advance(1.05)
+        run_blocking(head.withdraw(turn.ownership.ticket))
         waiter.while_waiting.append(lambda: overtaken.append(mails.try_acquire()))
 
-    head, waiter = place.client(), place.client()
+    head, waiter = sandbox.client(), sandbox.client()
     overtaken: list[bool] = []
-    mails = RateLimit(place.client(), "mails", 1, burst=3)
+    mails = RateLimit(sandbox.client(), "mails", 1, burst=3)
     mails.acquire(3)
     turn = run_blocking(WaitQueue(head, lock_rules(BUCKET + b"/line/1.0")).take(b"", AcquireOptions(10, None), Turn))
     waiter.while_waiting.append(leave)
@@ -122,22 +122,22 @@ def test_a_caller_that_has_queued_lets_a_new_one_go_first_only_once(place: Place
     assert mails.available() == pytest.approx(0, abs=1e-4)
 
 
-def test_a_changed_rate_applies_immediately_and_refills_nothing(place: Place, wall: Wall) -> None:
-    slow, fast = RateLimit(place.client(), "mails", 100, per="100h"), RateLimit(place.client(), "mails", 1)
+def test_a_changed_rate_applies_immediately_and_refills_nothing(sandbox: Sandbox, wall: Wall) -> None:
+    slow, fast = RateLimit(sandbox.client(), "mails", 100, per="100h"), RateLimit(sandbox.client(), "mails", 1)
     assert slow.try_acquire(100)
     assert not fast.try_acquire()
     for _ in range(20):
-        place.clock.advance(10)  # long enough for the fast limit's keys to expire
-        place.server.expire()
+        sandbox.clock.advance(10)  # long enough for the fast limit's keys to expire
+        sandbox.server.expire()
         assert not slow.try_acquire(2)
         assert fast.try_acquire()
 
 
-def test_a_waiter_with_the_old_rate_does_not_delay_one_with_the_new_rate(place: Place, wall: Wall) -> None:
+def test_a_waiter_with_the_old_rate_does_not_delay_one_with_the_new_rate(sandbox: Sandbox, wall: Wall) -> None:
     def raised() -> None:
-        RateLimit(place.client(), "mails", 1).acquire(timeout=2)
+        RateLimit(sandbox.client(), "mails", 1).acquire(timeout=2)
 
-    old = place.client()
+    old = sandbox.client()
     mails = RateLimit(old, "mails", 1, per="1m")
     mails.acquire()
     old.while_waiting.append(raised)
@@ -145,29 +145,29 @@ def test_a_waiter_with_the_old_rate_does_not_delay_one_with_the_new_rate(place: 
     assert not old.while_waiting
 
 
-def test_a_bucket_that_is_emptied_late_keeps_its_keys_until_it_is_full(place: Place, wall: Wall) -> None:
-    mails = RateLimit(place.client(), "mails", 10, per="10h")
+def test_a_bucket_that_is_emptied_late_keeps_its_keys_until_it_is_full(sandbox: Sandbox, wall: Wall) -> None:
+    mails = RateLimit(sandbox.client(), "mails", 10, per="10h")
     for tokens, hours in ((1, 9), (10, 4)):
         assert mails.try_acquire(tokens)
-        place.clock.advance(hours * 3600)
-        place.server.expire()
+        sandbox.clock.advance(hours * 3600)
+        sandbox.server.expire()
     assert mails.available() == pytest.approx(4)
 
 
-def test_a_lowered_rate_keeps_the_bucket_from_expiring(place: Place, wall: Wall) -> None:
-    slow = RateLimit(place.client(), "mails", 10, per="10h")
-    assert RateLimit(place.client(), "mails", 10).try_acquire(10)
+def test_a_lowered_rate_keeps_the_bucket_from_expiring(sandbox: Sandbox, wall: Wall) -> None:
+    slow = RateLimit(sandbox.client(), "mails", 10, per="10h")
+    assert RateLimit(sandbox.client(), "mails", 10).try_acquire(10)
     assert not slow.try_acquire()
-    place.clock.advance(1800)
-    place.server.expire()
+    sandbox.clock.advance(1800)
+    sandbox.server.expire()
     assert not slow.try_acquire()
-    place.clock.advance(30 * 3600)
-    place.server.expire()
-    assert place.server.keys(b"") == []
+    sandbox.clock.advance(30 * 3600)
+    sandbox.server.expire()
+    assert sandbox.server.keys(b"") == []
 
 
-def test_a_slower_clock_gains_nothing(place: Place, wall: Wall) -> None:
-    ahead, behind = RateLimit(place.client(), "mails", 1, burst=2), RateLimit(place.client(), "mails", 1, burst=2)
+def test_a_slower_clock_gains_nothing(sandbox: Sandbox, wall: Wall) -> None:
+    ahead, behind = RateLimit(sandbox.client(), "mails", 1, burst=2), RateLimit(sandbox.client(), "mails", 1, burst=2)
     wall.wrong = 30.0
     assert ahead.try_acquire(2)
     for _ in range(5):
@@ -175,36 +175,38 @@ def test_a_slower_clock_gains_nothing(place: Place, wall: Wall) -> None:
         assert not behind.try_acquire()
         wall.wrong = 30.0
         assert not ahead.try_acquire()
-    place.clock.advance(2)
+    sandbox.clock.advance(2)
     wall.wrong = 30.0
     assert ahead.try_acquire(2)
 
 
-def test_a_clock_far_ahead_does_not_block_others(place: Place, wall: Wall, caplog: pytest.LogCaptureFixture) -> None:
-    wrong, right = RateLimit(place.client(), "mails", 1, burst=2), RateLimit(place.client(), "mails", 1, burst=2)
+def test_a_clock_far_ahead_does_not_block_others(
+    sandbox: Sandbox, wall: Wall, caplog: pytest.LogCaptureFixture
+) -> None:
+    wrong, right = RateLimit(sandbox.client(), "mails", 1, burst=2), RateLimit(sandbox.client(), "mails", 1, burst=2)
     wall.wrong = 1e9
     assert wrong.try_acquire(2)
     wall.wrong = 0.0
     with caplog.at_level(logging.WARNING, "coord.rate_limit"):
         assert not right.try_acquire()  # the tokens are still taken
-        began = place.clock.now()
+        began = sandbox.clock.now()
         right.acquire()
         right.acquire()
-    assert place.clock.now() - began == pytest.approx(2, abs=0.01)
+    assert sandbox.clock.now() - began == pytest.approx(2, abs=0.01)
     assert caplog.text.count("ahead of the local clock") == 1
 
 
-def test_a_reset_is_noticed_by_others(place: Place, wall: Wall) -> None:
-    mails = RateLimit(place.client(), "mails", 1, per="1h")
+def test_a_reset_is_noticed_by_others(sandbox: Sandbox, wall: Wall) -> None:
+    mails = RateLimit(sandbox.client(), "mails", 1, per="1h")
     mails.acquire()
     assert not mails.try_acquire()
-    RateLimit(place.client(), "mails", 1, per="1h").reset()
-    place.clock.advance(1.01)
+    RateLimit(sandbox.client(), "mails", 1, per="1h").reset()
+    sandbox.clock.advance(1.01)
     assert mails.try_acquire()
     assert not mails.try_acquire()
 
 
 @pytest.mark.parametrize(("rate", "per", "n"), [(0, 1, 1), (1e9, 1, 1), (1e-30, 1, 1), (1, 0, 1), (2, 1, 3)])
-def test_invalid_arguments(place: Place, rate: float, per: float, n: int) -> None:
+def test_invalid_arguments(sandbox: Sandbox, rate: float, per: float, n: int) -> None:
     with pytest.raises(UsageError):
-        RateLimit(place.client(), "mails", rate, per=per).acquire(n)
+        RateLimit(sandbox.client(), "mails", rate, per=per).acquire(n)

@@ -10,12 +10,12 @@ import pytest
 from coord._core import fork
 from coord.recipes._blocking.sequence import IdSequence
 from coord.recipes.sequence import AsyncIdSequence
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 def test_ids_of_several_clients_increase() -> None:
-    place = Place()
-    one, two = IdSequence(place.client(), "orders"), IdSequence(place.client(), "orders")
+    sandbox = Sandbox()
+    one, two = IdSequence(sandbox.client(), "orders"), IdSequence(sandbox.client(), "orders")
     assert one.last() == 0
     assert [one.next(), two.next(), one.next(), two.next()] == [1, 2, 3, 4]
     assert one.take(3) == range(5, 8)
@@ -25,9 +25,9 @@ def test_ids_of_several_clients_increase() -> None:
 
 
 def test_a_block_takes_one_request() -> None:
-    place = Place()
-    client = place.client()
-    one, two = IdSequence(client, "orders", block=100), IdSequence(place.client(), "orders", block=10)
+    sandbox = Sandbox()
+    client = sandbox.client()
+    one, two = IdSequence(client, "orders", block=100), IdSequence(sandbox.client(), "orders", block=10)
     assert [one.next() for _ in range(99)] == list(range(1, 100))
     assert len(client.requests) == 1
     assert two.next() == 101
@@ -37,22 +37,22 @@ def test_a_block_takes_one_request() -> None:
 
 
 def test_start() -> None:
-    place = Place()
-    assert IdSequence(place.client(), "orders", start=-5).next() == -5
-    assert IdSequence(place.client(), "orders", start=100).next() == -4
+    sandbox = Sandbox()
+    assert IdSequence(sandbox.client(), "orders", start=-5).next() == -5
+    assert IdSequence(sandbox.client(), "orders", start=100).next() == -4
 
 
 def test_a_forked_child_reserves_its_own_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    parent = IdSequence(place.client(), "orders", block=10)
+    sandbox = Sandbox()
+    parent = IdSequence(sandbox.client(), "orders", block=10)
     assert parent.next() == 1
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     assert parent.next() == 11
 
 
 def test_asyncio() -> None:
-    place = Place()
-    orders = AsyncIdSequence(place.client(), "orders", block=5)
+    sandbox = Sandbox()
+    orders = AsyncIdSequence(sandbox.client(), "orders", block=5)
 
     async def main() -> None:
         assert await asyncio.gather(*(orders.next() for _ in range(7))) == list(range(1, 8))

@@ -15,7 +15,7 @@ from coord.recipes._blocking.stm import Transaction
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.stm import AsyncTransaction
 from tests.recipes.faults import lose_responses
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 class Client(DirectBackend):
@@ -30,8 +30,8 @@ class AsyncClient(DirectBackend):
     stm: Any = AsyncRecipes.stm  # pyright: ignore[reportAttributeAccessIssue]  # its self is a protocol
 
 
-def value(place: Place, key: bytes) -> bytes | None:
-    found = place.server.range(Get(key)).first
+def value(sandbox: Sandbox, key: bytes) -> bytes | None:
+    found = sandbox.server.range(Get(key)).first
     return found and found.value
 
 
@@ -43,8 +43,8 @@ def add(txn: Transaction) -> int:
 
 
 def test_own_writes_are_visible() -> None:
-    place = Place()
-    place.server.put(b"a", b"1")
+    sandbox = Sandbox()
+    sandbox.server.put(b"a", b"1")
 
     def work(txn: Transaction) -> tuple[Any, ...]:
         txn.put("b", "2")
@@ -53,33 +53,33 @@ def test_own_writes_are_visible() -> None:
         assert seen is not None
         return seen.text, seen.mod_revision, txn.get("a"), repr(txn)
 
-    assert Client(place, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
-    assert (value(place, b"a"), value(place, b"b")) == (None, b"2")
+    assert Client(sandbox, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
+    assert (value(sandbox, b"a"), value(sandbox, b"b")) == (None, b"2")
 
 
 def test_everything_is_read_at_one_revision() -> None:
-    place = Place()
-    place.server.put(b"a", b"1")
-    place.server.put(b"b", b"1")
+    sandbox = Sandbox()
+    sandbox.server.put(b"a", b"1")
+    sandbox.server.put(b"b", b"1")
     seen: list[tuple[str, ...]] = []
 
     def work(txn: Transaction) -> None:
         first = txn.get("a")
         if len(seen) == 0:
-            place.server.put(b"b", b"2")
+            sandbox.server.put(b"b", b"2")
         second = txn.get("b")
         assert first is not None
         assert second is not None
         seen.append((first.text, second.text))
 
-    Client(place, 1).stm(work)
+    Client(sandbox, 1).stm(work)
     assert seen == [("1", "1")], "without writes, nothing needs to be compared"
     seen.clear()
-    Client(place, 2).stm(work, isolation="repeatable_reads")
+    Client(sandbox, 2).stm(work, isolation="repeatable_reads")
     assert seen == [("1", "2")]
 
 
-def disturbing(place: Place, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
+def disturbing(sandbox: Sandbox, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
     """A function that increments the key. Other clients change the key during its first runs."""
     left = [times]
 
@@ -87,63 +87,63 @@ def disturbing(place: Place, times: int, key: bytes = b"n") -> Callable[[Transac
         number = add(txn)
         if left[0]:
             left[0] -= 1
-            place.server.put(key, b"%d" % (number * 10))
+            sandbox.server.put(key, b"%d" % (number * 10))
         return number
 
     return work
 
 
 def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"n", b"1")
-    assert client.stm(disturbing(place, 2)) == 211
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"n", b"1")
+    assert client.stm(disturbing(sandbox, 2)) == 211
     kinds = [type(request).__name__ for request in client.requests]
     assert kinds == ["Get", "Txn", "Txn", "Txn"]
 
 
 def test_conflicts_in_all_runs_raise() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     with pytest.raises(TxnConflict) as caught:
-        client.stm(disturbing(place, 100), max_attempts=3)
+        client.stm(disturbing(sandbox, 100), max_attempts=3)
     assert (caught.value.attempts, caught.value.keys, caught.value.retryable) == (3, (b"n",), True)
-    began = place.clock.now()
+    began = sandbox.clock.now()
     with pytest.raises(TxnConflict):
-        client.stm(disturbing(place, 1000), max_attempts=1000, timeout=2)
-    assert place.clock.now() <= began + 2
+        client.stm(disturbing(sandbox, 1000), max_attempts=1000, timeout=2)
+    assert sandbox.clock.now() <= began + 2
 
 
 def test_the_strictest_level_compares_writes_too() -> None:
-    place = Place()
+    sandbox = Sandbox()
 
     def work(txn: Transaction) -> None:
         txn.get("a")
         if not ran:
-            place.server.put(b"b", b"theirs")
+            sandbox.server.put(b"b", b"theirs")
         ran.append(1)
         txn.put("b", "mine")
 
     ran: list[int] = []
-    Client(place, 1).stm(work)
+    Client(sandbox, 1).stm(work)
     assert len(ran) == 2
     ran.clear()
-    Client(place, 2).stm(work, isolation="serializable")
+    Client(sandbox, 2).stm(work, isolation="serializable")
     assert len(ran) == 1
 
 
 def test_read_committed_compares_nothing() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"n", b"1")
-    assert client.stm(disturbing(place, 5), isolation="read_committed") == 2
-    assert value(place, b"n") == b"2"
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"n", b"1")
+    assert client.stm(disturbing(sandbox, 5), isolation="read_committed") == 2
+    assert value(sandbox, b"n") == b"2"
 
 
 def test_prefetch() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"a", b"1")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"a", b"1")
     client.stm(lambda txn: [txn.get(key) for key in ("a", "b", b"c")], prefetch=("a", b"b", "c", "a"))
     assert client.requests == [Txn(then=(Get(b"a"), Get(b"b"), Get(b"c")))]
     client.requests.clear()
@@ -152,8 +152,8 @@ def test_prefetch() -> None:
 
 
 def test_an_error_of_the_function_ends_the_transaction() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     kept: list[Transaction] = []
 
     def fails(txn: Transaction) -> None:
@@ -163,7 +163,7 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
 
     with pytest.raises(ZeroDivisionError):
         client.stm(fails)
-    assert value(place, b"a") is None
+    assert value(sandbox, b"a") is None
     with pytest.raises(UsageError, match="has already returned"):
         kept[0].put("a")
     with pytest.raises(UsageError, match="has already returned"):
@@ -171,23 +171,23 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
 
 
 def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"n", b"1")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"n", b"1")
     lose_responses(client, False)
     assert client.stm(add) == 2
-    assert value(place, b"n") == b"2"
+    assert value(sandbox, b"n") == b"2"
     lose_responses(client, True)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
-    assert value(place, b"n") == b"3", "it was committed once"
+    assert value(sandbox, b"n") == b"3", "it was committed once"
 
 
 def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"n", b"1")
-    place.server.put(b"m", b"1")
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.server.put(b"n", b"1")
+    sandbox.server.put(b"m", b"1")
     lose_responses(client, False)
     ran: list[int] = []
 
@@ -195,55 +195,55 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
         txn.get("m")
         add(txn)
         if not ran:
-            place.server.put(b"m", b"2")
+            sandbox.server.put(b"m", b"2")
         ran.append(1)
 
     client.stm(work)
-    assert (len(ran), value(place, b"n")) == (2, b"2")
+    assert (len(ran), value(sandbox, b"n")) == (2, b"2")
 
 
 def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     lose_responses(client, False)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
-    assert value(place, b"n") is None
+    assert value(sandbox, b"n") is None
 
 
 def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
-    place = Place()
-    client = Client(place, 1)
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
     client.failures.append(Unavailable("down"))
     client.stm(lambda txn: txn.put("a", "1"))
-    assert value(place, b"a") == b"1"
+    assert value(sandbox, b"a") == b"1"
     client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         client.stm(lambda txn: txn.put("a", "2"), timeout=2)
-    assert value(place, b"a") == b"1"
+    assert value(sandbox, b"a") == b"1"
 
 
 def test_after_a_compaction_it_runs_again() -> None:
-    place = Place()
-    place.server.put(b"a", b"1")
+    sandbox = Sandbox()
+    sandbox.server.put(b"a", b"1")
     ran: list[int] = []
 
     def work(txn: Transaction) -> str:
         ran.append(1)
         txn.get("a")
         if len(ran) == 1:
-            place.server.put(b"b", b"1")
-            place.server.compact()
+            sandbox.server.put(b"b", b"1")
+            sandbox.server.compact()
         item = txn.get("b")
         assert item is not None
         return item.text
 
-    assert Client(place, 1).stm(work) == "1"
+    assert Client(sandbox, 1).stm(work) == "1"
     assert len(ran) == 2
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Place(), 1)
+    client = Client(Sandbox(), 1)
     for wrong in (
         {"max_attempts": 0},
         {"max_attempts": True},
@@ -261,19 +261,19 @@ def test_invalid_arguments() -> None:
 
 def test_concurrent_first_reads_use_one_revision() -> None:
     """A read-only transaction has no commit that could detect reads at different revisions."""
-    place = Place()
+    sandbox = Sandbox()
 
     class Interleaved(AsyncClient):
         async def range(self, request: Get, *, deadline: float | None) -> Any:
             found = await super().range(request, deadline=deadline)
             if len(self.requests) == 1:
-                place.server.txn(Txn(then=(Put(b"a", b"0"), Put(b"b", b"100"))))
+                sandbox.server.txn(Txn(then=(Put(b"a", b"0"), Put(b"b", b"100"))))
             await asyncio.sleep(0)
             return found
 
-    place.server.txn(Txn(then=(Put(b"a", b"100"), Put(b"b", b"0"))))
+    sandbox.server.txn(Txn(then=(Put(b"a", b"100"), Put(b"b", b"0"))))
 
     async def both(txn: AsyncTransaction) -> list[str]:
         return [item.text for item in await asyncio.gather(txn.get("a"), txn.get("b")) if item is not None]
 
-    assert asyncio.run(Interleaved(place, 1).stm(both)) == ["100", "0"]
+    assert asyncio.run(Interleaved(sandbox, 1).stm(both)) == ["100", "0"]

@@ -26,27 +26,27 @@ from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._blocking.topic import Topic
 from coord.recipes.topic import TopicKeys
 from tests.recipes.faults import lose_responses
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 KEYS = TopicKeys("t")
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def sandbox() -> Sandbox:
+    return Sandbox()
 
 
 @pytest.fixture
-def client(place: Place) -> DirectBackend:
-    return place.client()
+def client(sandbox: Sandbox) -> DirectBackend:
+    return sandbox.client()
 
 
 def texts(subscription: Any, count: int) -> list[str]:
     return [message.text for message in itertools.islice(subscription, count)]
 
 
-def stored(place: Place) -> int:
-    return len(place.server.keys(KEYS.start))
+def stored(sandbox: Sandbox) -> int:
+    return len(sandbox.server.keys(KEYS.start))
 
 
 def test_an_invalid_trimmed_revision_is_an_error() -> None:
@@ -65,60 +65,60 @@ def test_publish_sends_one_request(client: Any) -> None:
     assert len(client.requests) == 1
 
 
-def test_trimming_sends_two_requests_now_and_then(place: Place, client: Any) -> None:
+def test_trimming_sends_two_requests_now_and_then(sandbox: Sandbox, client: Any) -> None:
     topic = Topic(client, "t", keep=100)
     for number in range(400):
         topic.publish(str(number))
-        assert stored(place) <= 112
+        assert stored(sandbox) <= 112
     assert 400 < len(client.requests) <= 400 + 2 * 31
-    assert stored(place) >= 100
-    assert texts(topic.subscribe(from_revision=0).open(), stored(place))[-1] == "399"
+    assert stored(sandbox) >= 100
+    assert texts(topic.subscribe(from_revision=0).open(), stored(sandbox))[-1] == "399"
 
 
-def test_many_old_messages_are_trimmed_in_batches(place: Place, client: Any) -> None:
+def test_many_old_messages_are_trimmed_in_batches(sandbox: Sandbox, client: Any) -> None:
     everything = Topic(client, "t", keep=None)
     for number in range(250):
         everything.publish(str(number))
     few = Topic(client, "t", keep=10)
     few.publish("x")
-    assert stored(place) == 151
+    assert stored(sandbox) == 151
     for _ in range(2):
         few.publish("x")
-    assert stored(place) == 10
+    assert stored(sandbox) == 10
 
 
-def test_old_messages_are_trimmed(place: Place, client: Any) -> None:
+def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
     now = [1000.0]
     publisher = Topic(client, "t", keep=None, keep_for=60)
     publisher._wall = lambda: now[0]
     for _ in range(5):
         publisher.publish(b"x")
         now[0] += 20
-    assert stored(place) == 4, "the first one is 80 s old"
+    assert stored(sandbox) == 4, "the first one is 80 s old"
     client.requests.clear()
     publisher.publish(b"x")
     assert len(client.requests) == 3
     now[0] += 1000
     publisher.publish(b"x")
-    assert stored(place) == 1
+    assert stored(sandbox) == 1
     client.requests.clear()
     publisher.publish(b"x")
     assert len(client.requests) == 1, "nothing is old"
 
 
-def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_again(place: Place) -> None:
-    client = place.client()
-    others = Topic(place.client(), "t", keep=1)
+def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_again(sandbox: Sandbox) -> None:
+    client = sandbox.client()
+    others = Topic(sandbox.client(), "t", keep=1)
     lose_responses(client, True, then=lambda: [others.publish("y") for _ in range(5)])
     with pytest.raises(OutcomeUnknown, match="already been trimmed"):
         Topic(client, "t", keep=1).publish("x")
-    assert all(item.value == b"y" for item in place.server.range(Get(KEYS.start, KEYS.end)).items)
+    assert all(item.value == b"y" for item in sandbox.server.range(Get(KEYS.start, KEYS.end)).items)
 
 
-def test_publish_sends_one_more_request_after_others_have_trimmed(place: Place, client: Any) -> None:
+def test_publish_sends_one_more_request_after_others_have_trimmed(sandbox: Sandbox, client: Any) -> None:
     topic = Topic(client, "t", keep=None)
     topic.publish("x")
-    others = Topic(place.client(), "t", keep=1)
+    others = Topic(sandbox.client(), "t", keep=1)
     for _ in range(5):
         others.publish("y")
     for expected in (2, 1):
@@ -127,7 +127,7 @@ def test_publish_sends_one_more_request_after_others_have_trimmed(place: Place, 
         assert len(client.requests) == expected
 
 
-def test_publish_succeeds_if_trimming_fails(place: Place, client: Any, caplog: Any) -> None:
+def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplog: Any) -> None:
     caplog.set_level(logging.DEBUG, logger="coord.topics")
     topic = Topic(client, "t", keep=1)
     topic.publish("x")
@@ -137,13 +137,13 @@ def test_publish_succeeds_if_trimming_fails(place: Place, client: Any, caplog: A
     def begin(request: Any, deadline: float | None) -> None:
         plain(request, deadline)
         if not isinstance(request.then[0], Put):
-            place.clock.advance(60)
+            sandbox.clock.advance(60)
             raise CallTimeout("slow")
 
     client._begin = begin
     topic.publish("x")
     assert "not trimmed in time" in caplog.text
-    assert stored(place) == 3
+    assert stored(sandbox) == 3
 
 
 # --- subscribing
@@ -179,16 +179,18 @@ def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
     assert texts(ahead, 1) == ["a"], "continues with the retained messages"
 
 
-def test_keys_of_other_programs_are_reported_once(place: Place, client: Any, caplog: pytest.LogCaptureFixture) -> None:
-    place.server.put(KEYS.start + b"x", b"?")
+def test_keys_of_other_programs_are_reported_once(
+    sandbox: Sandbox, client: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    sandbox.server.put(KEYS.start + b"x", b"?")
     topic = Topic(client, "t")
     topic.publish("a")
     for _ in range(2):
         assert texts(topic.subscribe(from_revision=0).open(), 1) == ["a"]
     with topic.subscribe() as now:
-        place.server.txn(Txn(then=(Delete(KEYS.start + b"x"),)))
-        place.server.put(KEYS.start + b"x", b"?")
-        place.server.put(KEYS.start + b"x", b"again")
+        sandbox.server.txn(Txn(then=(Delete(KEYS.start + b"x"),)))
+        sandbox.server.put(KEYS.start + b"x", b"?")
+        sandbox.server.put(KEYS.start + b"x", b"again")
         topic.publish("b")
         assert texts(now, 1) == ["b"]
     assert len(caplog.records) == 3
@@ -228,7 +230,7 @@ def test_receive_without_waiting(client: Any) -> None:
         assert subscription.receive(timeout=0).text == "a"
 
 
-def test_close_ends_an_iteration_that_reads_kept_messages(place: Place, client: DirectBackend) -> None:
+def test_close_ends_an_iteration_that_reads_kept_messages(sandbox: Sandbox, client: DirectBackend) -> None:
     subscription = Topic(client, "t").subscribe(from_revision=1).open()
     client.failures.append(Unavailable("the server restarts"))
     client.while_waiting.append(subscription.close)

@@ -47,7 +47,7 @@ class DirectHub(SimHub):
                 self.deliver(watcher)
 
 
-class Place:
+class Sandbox:
     """A server, a clock and their clients."""
 
     def __init__(self) -> None:
@@ -74,16 +74,16 @@ class DirectBackend(BackendBase):
     healthy: Any = True
     history_lost_at: Any = -math.inf
 
-    def __init__(self, place: Place, number: int) -> None:
-        self.place = place
+    def __init__(self, sandbox: Sandbox, number: int) -> None:
+        self.sandbox = sandbox
         self.requests: list[Any] = []
         self.timeout: float | None = 5.0
         self.failures: list[CoordError] = []
         self.while_waiting: list[Callable[[], object]] = []
         self.reachable = True
-        self._hub = DirectHub(place.server)
+        self._hub = DirectHub(sandbox.server)
         self._own_keeper = Keeper(
-            wake=_do_nothing, clock=place.clock.now, lease_ids=itertools.count(number << 16).__next__
+            wake=_do_nothing, clock=sandbox.clock.now, lease_ids=itertools.count(number << 16).__next__
         )
         self._other_leases = itertools.count((number << 16) + (1 << 15))
         self._keeper = self
@@ -106,7 +106,7 @@ class DirectBackend(BackendBase):
         return self._hub  # type: ignore[return-value]  # the base knows it by its protocol
 
     def now(self) -> float:
-        return self.place.clock.now()
+        return self.sandbox.clock.now()
 
     def keep(self) -> None:
         """Run one turn of the keeper, responding to its requests immediately."""
@@ -129,7 +129,7 @@ class DirectBackend(BackendBase):
         self._own_keeper.on_done(request, result, error, self.now())
 
     def _do(self, request: Request) -> Any:
-        server = self.place.server
+        server = self.sandbox.server
         match request:
             case Grant():
                 return server.grant(request.lease, request.ttl)
@@ -185,31 +185,31 @@ class DirectBackend(BackendBase):
             self.while_waiting.pop(0)()
         elif until is not None:
             wake = self._own_keeper.next_wake()
-            self.place.clock.move_to(until if wake is None else max(self.now(), min(until, wake)))
+            self.sandbox.clock.move_to(until if wake is None else max(self.now(), min(until, wake)))
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
         self._begin(request, deadline)
-        return self.place.server.range(request)
+        return self.sandbox.server.range(request)
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         self._begin(request, deadline)
-        return self.place.server.txn(request)
+        return self.sandbox.server.txn(request)
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         self._begin("grant", deadline)
-        return self.place.server.grant(next(self._other_leases), math.ceil(ttl)).id
+        return self.sandbox.server.grant(next(self._other_leases), math.ceil(ttl)).id
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
         self._begin("time to live", deadline)
-        for client in self.place.clients:  # the caller checks whether other clients renew their leases
+        for client in self.sandbox.clients:  # the caller checks whether other clients renew their leases
             client.keep()
-        self.place.server.expire()
-        return self.place.server.time_to_live(lease)
+        self.sandbox.server.expire()
+        return self.sandbox.server.time_to_live(lease)
 
     async def _delete(self, keys: Sequence[bytes], deadline: float, conditions: tuple[Compare, ...] = ()) -> int:
         request = Txn(conditions, tuple(Delete(key) for key in keys))
         self._begin(request, deadline)
-        result = self.place.server.txn(request)
+        result = self.sandbox.server.txn(request)
         return sum(each.deleted for each in result.results if isinstance(each, DeleteResult))
 
     def _begin(self, request: Any, deadline: float | None) -> None:

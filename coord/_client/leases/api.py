@@ -44,15 +44,15 @@ class AsyncLeases(Checked):
         if not record:
             await self._caller.run(calls.revoke(lease), timeout)
             return
-        from coord.recipes._base.actions import read_places, record_action
+        from coord.recipes._base.actions import read_contenders, record_action
 
         backend = self._client._backend
-        places: Sequence[tuple[str, int]] = ()
+        contenders: Sequence[tuple[str, int]] = ()
         with suppress(PermissionDenied):  # revoking needs only write permission
             keys = (await self.time_to_live(lease, keys=True, timeout=timeout)).keys
-            places = await run_async(read_places(backend, keys))
+            contenders = await run_async(read_contenders(backend, keys))
         await self._caller.run(calls.revoke(lease), timeout)
-        await run_async(record_action(backend, "lease", f"{lease:x}", "revoke", locks=places))
+        await run_async(record_action(backend, "lease", f"{lease:x}", "revoke", locks=contenders))
 
     async def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.

@@ -194,7 +194,7 @@ class Acquirable(Guarded[A]):
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        return lock_contenders(run_blocking(self._queue(backend).places(call_deadline(backend, timeout), limit)))
+        return lock_contenders(run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit)))
 
     @staticmethod
     def _wait_time(timeout: Timeout) -> Timeout:

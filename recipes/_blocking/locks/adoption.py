@@ -65,8 +65,8 @@ class Adoption(Acquirable[Guard]):
         self._has_default_timeout = timeout is DEFAULT
 
     def _contend(self, backend: Backend, options: AcquireOptions, caller: object) -> Guard:
-        def own(place: Ownership, value: bytes) -> Guard:
-            guard = Guard(backend, self.name, place, self._on_lost)
+        def own(ownership: Ownership, value: bytes) -> Guard:
+            guard = Guard(backend, self.name, ownership, self._on_lost)
             guard._value = value
             return guard
 

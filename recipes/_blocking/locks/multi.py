@@ -86,6 +86,6 @@ class Locks(Acquirable[MultiGuard]):
         deadline = call_deadline(backend, timeout)
         for name, mode in self._members:
             everybody = WaitQueue(backend, lock_rules(name) if mode == "lock" else writer_rules(name))
-            if places := run_blocking(everybody.places(deadline, limit)):
-                return lock_contenders(places) if mode == "lock" else rwlock_contenders(name, places)
+            if contenders := run_blocking(everybody.contenders(deadline, limit)):
+                return lock_contenders(contenders) if mode == "lock" else rwlock_contenders(name, contenders)
         return []

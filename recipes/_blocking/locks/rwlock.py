@@ -30,7 +30,7 @@ class _Side(Acquirable[Guard]):
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
         everybody = WaitQueue(backend, writer_rules(self._key))
-        return rwlock_contenders(self._key, run_blocking(everybody.places(call_deadline(backend, timeout), limit)))
+        return rwlock_contenders(self._key, run_blocking(everybody.contenders(call_deadline(backend, timeout), limit)))
 
 
 class ReadLock(_Side):

@@ -91,4 +91,6 @@ class Semaphore(Acquirable[Permit]):
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        return semaphore_contenders(run_blocking(self._queue(backend).places(call_deadline(backend, timeout), limit)))
+        return semaphore_contenders(
+            run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit))
+        )

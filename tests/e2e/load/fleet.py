@@ -15,7 +15,7 @@ PATIENCE = 30.0
 FLAGS = ["--heartbeat-interval=100", "--election-timeout=1000"]
 
 
-class Place:
+class Slot:
     """A slot for a member: a server, and the proxy through which its peers reach it."""
 
     def __init__(self, number: int, flags: Sequence[str]) -> None:
@@ -43,36 +43,36 @@ class Fleet:
     """The members of one cluster."""
 
     def __init__(self, size: int, flags: Sequence[str] = ()) -> None:
-        self.members = [Place(number, [*FLAGS, *flags]) for number in range(size)]
+        self.members = [Slot(number, [*FLAGS, *flags]) for number in range(size)]
 
     @property
     def endpoints(self) -> str:
-        return ",".join(place.server.endpoint for place in self.members)
+        return ",".join(slot.server.endpoint for slot in self.members)
 
     def begin(self) -> None:
         """Start all members."""
-        for place in self.members:
-            place.proxy.start()
-        for place in self.members:
-            place.begin(",".join(f"{each.name}={each.url}" for each in self.members))
-        for place in self.members:
-            place.server.wait_ready()
+        for slot in self.members:
+            slot.proxy.start()
+        for slot in self.members:
+            slot.begin(",".join(f"{each.name}={each.url}" for each in self.members))
+        for slot in self.members:
+            slot.server.wait_ready()
 
-    def leader(self) -> Place:
+    def leader(self) -> Slot:
         """Wait for a leader and return its slot."""
-        found: list[Place] = []
+        found: list[Slot] = []
 
         def look() -> bool:
-            for place in self.members:
-                if not place.server.running:
+            for slot in self.members:
+                if not slot.server.running:
                     continue
-                with Client(place.server.endpoint, timeout=1) as client:
+                with Client(slot.server.endpoint, timeout=1) as client:
                     try:
                         status = client.status()
                     except CoordError:
                         continue
                 if status.leader == status.header.member_id:
-                    found.append(place)
+                    found.append(slot)
                     return True
             return False
 
@@ -83,16 +83,16 @@ class Fleet:
         """HashKV of all members at one revision."""
         with Client(self.endpoints, timeout=60) as client:
             revision = sooner_or_later(lambda: client.put("hash/at", "x")).header.revision
-            for place in self.members:
-                with Client(place.server.endpoint, timeout=60) as one:
+            for slot in self.members:
+                with Client(slot.server.endpoint, timeout=60) as one:
                     sooner_or_later(lambda: one.get("hash/at"))  # ensures that the member has applied it
-            return {client.maintenance.hash_kv(place.server.endpoint, revision=revision).hash for place in self.members}
+            return {client.maintenance.hash_kv(slot.server.endpoint, revision=revision).hash for slot in self.members}
 
     def close(self) -> None:
         """Stop all members and their proxies."""
         with ExitStack() as stack:
-            for place in self.members:
-                stack.callback(place.close)
+            for slot in self.members:
+                stack.callback(slot.close)
 
 
 @contextmanager

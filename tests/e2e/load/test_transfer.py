@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from coord import Client
-from tests.e2e.load.fleet import Fleet, Place, fleet_of
+from tests.e2e.load.fleet import Fleet, Slot, fleet_of
 from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
@@ -20,11 +20,11 @@ RATE = PAYLOAD // 2
 
 
 @pytest.fixture
-def behind() -> Iterator[tuple[Fleet, Place]]:
+def behind() -> Iterator[tuple[Fleet, Slot]]:
     """A fleet with a stopped member that needs a snapshot."""
     with fleet_of(3, "--snapshot-count=10", "--snapshot-catchup-entries=2") as fleet:
         leader = fleet.leader()
-        late = next(place for place in fleet.members if place is not leader)
+        late = next(slot for slot in fleet.members if slot is not leader)
         late.server.kill()
         with Client(leader.server.endpoint, timeout=20) as client:
             for number in range(VALUES):
@@ -34,7 +34,7 @@ def behind() -> Iterator[tuple[Fleet, Place]]:
         yield fleet, late
 
 
-def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Place]) -> None:
+def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
     fleet, late = behind
     leader = fleet.leader()
     sent = leader.proxy.reply_bytes
@@ -56,7 +56,7 @@ def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Place]) -> None:
     assert len(fleet.hashes()) == 1
 
 
-def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Place]) -> None:
+def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Slot]) -> None:
     fleet, late = behind
     leader = fleet.leader()
     leader.proxy.limit_rate(RATE)
@@ -73,8 +73,8 @@ def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Place
 def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
     with fleet_of(3) as fleet:
         leader = fleet.leader()
-        slow = next(place for place in fleet.members if place is not leader)
-        others = ",".join(place.server.endpoint for place in fleet.members if place is not slow)
+        slow = next(slot for slot in fleet.members if slot is not leader)
+        others = ",".join(slot.server.endpoint for slot in fleet.members if slot is not slow)
         with Client(others, timeout=20) as client:
             term = client.put("before", "x").header.term
             slow.proxy.limit_rate(len(VALUE) // 4)

@@ -7,37 +7,37 @@ import pytest
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
 from coord.types import Barrier
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 STEP = b"coord/cyclic-barriers/step/"
 
 
-def place_with_a_waiting_party() -> Place:
-    place = Place()
-    place.server.put(STEP + b"1-1", b"waits in round 1 as 0")
-    place.server.put(STEP + b"round", b"round 1: 1 of 2")
-    return place
+def place_with_a_waiting_party() -> Sandbox:
+    sandbox = Sandbox()
+    sandbox.server.put(STEP + b"1-1", b"waits in round 1 as 0")
+    sandbox.server.put(STEP + b"round", b"round 1: 1 of 2")
+    return sandbox
 
 
 def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
-    place = place_with_a_waiting_party()
-    client = place.client()
-    barrier, other = Barrier(client, "step", 2), Barrier(place.client(), "step", 2)
+    sandbox = place_with_a_waiting_party()
+    client = sandbox.client()
+    barrier, other = Barrier(client, "step", 2), Barrier(sandbox.client(), "step", 2)
     assert (barrier.n_waiting, barrier.broken) == (1, False)
-    place.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
+    sandbox.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
     assert (barrier.n_waiting, barrier.broken) == (0, True)
     with pytest.raises(BarrierBroken) as caught:
         barrier.wait()
     barrier.reset(caught.value)
     client.while_waiting += [lambda: other.reset(caught.value), other.wait]
     assert barrier.wait() == 0, "the second reset does not break the new round"
-    assert place.server.keys(STEP) == [STEP + b"round"]
+    assert sandbox.server.keys(STEP) == [STEP + b"round"]
 
 
 @pytest.mark.parametrize(("method", "stays_broken"), [("abort", True), ("reset", False)])
 def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool) -> None:
-    place = Place()
-    client, other = place.client(), Barrier(place.client(), "step", 2)
+    sandbox = Sandbox()
+    client, other = sandbox.client(), Barrier(sandbox.client(), "step", 2)
     client.while_waiting.append(getattr(other, method))
     with pytest.raises(BarrierBroken):
         Barrier(client, "step", 2).wait()
@@ -45,7 +45,7 @@ def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool
 
 
 def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
-    barrier = Barrier(Place().client(), "step", 2, timeout=4)
+    barrier = Barrier(Sandbox().client(), "step", 2, timeout=4)
     with pytest.raises(WaitTimeout):
         barrier.wait(0)
     assert not barrier.broken
@@ -56,7 +56,7 @@ def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
 
 
 def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     client.while_waiting.append(lambda: client.failures.extend([CallTimeout("cut off")] * 40))
     with pytest.raises(OutcomeUnknown):
         Barrier(client, "step", 2).wait(4)
@@ -75,7 +75,7 @@ def test_a_different_number_of_parties_is_rejected() -> None:
 
 
 def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
-    client = Place().client()
-    client.while_waiting.append(lambda: client.place.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
+    client = Sandbox().client()
+    client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
         Barrier(client, "step", 2).wait()

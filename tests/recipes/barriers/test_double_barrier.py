@@ -7,18 +7,18 @@ import pytest
 from coord.errors import LeaseLost, NotOwner, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
 from coord.types import DoubleBarrier
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 ROOT = b"coord/double-barriers/round/"
 
 
 def test_entering_and_leaving_wait_for_the_group() -> None:
-    place = Place()
-    client = place.client()
-    first, last = DoubleBarrier(client, "round", 2, timeout=3), DoubleBarrier(place.client(), "round", 2)
+    sandbox = Sandbox()
+    client = sandbox.client()
+    first, last = DoubleBarrier(client, "round", 2, timeout=3), DoubleBarrier(sandbox.client(), "round", 2)
     with pytest.raises(WaitTimeout):
         first.enter()
-    assert place.server.keys(ROOT) == []
+    assert sandbox.server.keys(ROOT) == []
 
     def enter_again() -> None:
         with pytest.raises(UsageError, match="already been entered"):
@@ -32,23 +32,23 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
     last.leave()
     with pytest.raises(NotOwner):
         last.leave()
-    assert place.server.keys(ROOT) == []
+    assert sandbox.server.keys(ROOT) == []
 
 
 def test_an_exception_leaves_without_waiting() -> None:
-    place = Place()
-    place.server.put(ROOT + b"1-1", b"waits for 2")
+    sandbox = Sandbox()
+    sandbox.server.put(ROOT + b"1-1", b"waits for 2")
     with pytest.raises(UsageError, match="2 parties, got 3"):
-        DoubleBarrier(place.client(), "round", 3).enter()
-    with pytest.raises(ZeroDivisionError), DoubleBarrier(place.client(), "round", 2):
+        DoubleBarrier(sandbox.client(), "round", 3).enter()
+    with pytest.raises(ZeroDivisionError), DoubleBarrier(sandbox.client(), "round", 2):
         raise ZeroDivisionError
-    assert place.server.keys(ROOT) == [ROOT + b"1-1"]
+    assert sandbox.server.keys(ROOT) == [ROOT + b"1-1"]
 
 
 def test_a_lost_key_or_lease_is_reported() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     with pytest.raises(LeaseLost), DoubleBarrier(client, "round", 1):
         client.lose()
-    client.while_waiting.append(lambda: client.place.server.txn(Txn(then=(Delete(ROOT, ROOT + b"~"),))))
+    client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(ROOT, ROOT + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
         DoubleBarrier(client, "round", 2).enter()

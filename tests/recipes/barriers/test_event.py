@@ -6,22 +6,22 @@ import pytest
 
 from coord.errors import CallTimeout, Unavailable
 from coord.types import Event
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @pytest.mark.parametrize("timeout", [0, 3])
 def test_an_unreachable_server_is_not_reported_as_a_clear_event(timeout: float) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         Event(client, "ready").wait(timeout)
 
 
 def test_a_delayed_request_does_not_undo_a_newer_one() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     event = Event(client, "ready")
     event.set()
     delayed = client.requests[-1]
     event.clear()
-    client.place.server.txn(delayed)
+    client.sandbox.server.txn(delayed)
     assert not event.is_set()

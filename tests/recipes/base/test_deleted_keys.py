@@ -17,18 +17,18 @@ from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes._blocking.queue.queue import Queue
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 def renew(client: DirectBackend) -> None:
-    client.place.clock.advance(5)
+    client.sandbox.clock.advance(5)
     client.keep()
 
 
 def pending_check(client: DirectBackend) -> Commit:
     """Complete the next renewal, and return the read that follows it."""
     client.keep()
-    client.place.clock.advance(5)
+    client.sandbox.clock.advance(5)
     (renewal,) = client.keeper.poll(client.now())
     assert isinstance(renewal, Renew)
     client._answer(renewal)
@@ -56,36 +56,36 @@ GUARDS: dict[str, Callable[[Any], Any]] = {
 @pytest.mark.parametrize("kind", GUARDS)
 @pytest.mark.parametrize("recreated", [False, True])
 def test_a_guard_is_lost_with_the_next_renewal(kind: str, recreated: bool) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     held, other = GUARDS[kind](client), Lock(client, "other").acquire()
     key = held.proof[0].key
-    client.place.server.txn(Txn(then=(Put(key, b"another value", held.lease),)))
+    client.sandbox.server.txn(Txn(then=(Put(key, b"another value", held.lease),)))
     renew(client)
     assert not held.lost
-    client.place.server.txn(Txn(then=(Delete(key),)))
+    client.sandbox.server.txn(Txn(then=(Delete(key),)))
     if recreated:
-        client.place.server.txn(Txn(then=(Put(key, b"", held.lease),)))
+        client.sandbox.server.txn(Txn(then=(Put(key, b"", held.lease),)))
     renew(client)
     assert (held.state, held.cause, bool(held.lost)) == (LeaseState.LOST, "revoked", True)
     assert other.release()
 
 
 def test_a_reconnect_checks_all_keys_in_batches() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     guards = [Lock(client, f"n{number}", ttl=600).acquire() for number in range(250)]
-    client.place.server.txn(Txn(then=(Delete(guards[-1].key),)))
-    client.place.clock.advance(1)
+    client.sandbox.server.txn(Txn(then=(Delete(guards[-1].key),)))
+    client.sandbox.clock.advance(1)
     client.keeper.check_keys()
     client.keep()
     assert [each.release() for each in guards] == [True] * 249 + [False]
 
 
 def test_a_short_lock_is_not_checked() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     Lock(client, "stock").acquire().release()
-    client.place.clock.advance(4.9)
+    client.sandbox.clock.advance(4.9)
     with Lock(client, "stock"):
-        client.place.clock.advance(0.1)
+        client.sandbox.clock.advance(0.1)
         (renewal,) = client.keeper.poll(client.now())
         client._answer(renewal)
         assert not client.keeper.poll(client.now())
@@ -93,7 +93,7 @@ def test_a_short_lock_is_not_checked() -> None:
 
 def test_checks_are_linearizable() -> None:
     """A member that lags would report a new key as missing, and a deleted one as present."""
-    client = Place().client()
+    client = Sandbox().client()
     with Lock(client, "stock"):
         (read,) = pending_check(client).txn.then
     assert isinstance(read, Get)
@@ -101,7 +101,7 @@ def test_checks_are_linearizable() -> None:
 
 
 def test_a_slow_or_failed_check_costs_nothing() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     with Lock(client, "stock") as held:
         check = pending_check(client)
         for _ in range(3):
@@ -111,7 +111,7 @@ def test_a_slow_or_failed_check_costs_nothing() -> None:
 
 
 def test_a_job_that_is_being_acknowledged_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     job, commit = take_job(client), client._commit
     check = pending_check(client)
 
@@ -126,8 +126,8 @@ def test_a_job_that_is_being_acknowledged_is_not_lost(monkeypatch: pytest.Monkey
 
 
 def test_a_declared_key_is_restored_only_if_it_is_missing() -> None:
-    client = Place().client()
-    server, declared = client.place.server, client.declare(b"k", b"ours", ttl=10)
+    client = Sandbox().client()
+    server, declared = client.sandbox.server, client.declare(b"k", b"ours", ttl=10)
     client.keep()
     server.txn(Txn(then=(Put(b"k", b"theirs"),)))
     renew(client)

@@ -14,7 +14,7 @@ from coord.recipes._blocking.election import Election
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.queue.queue import Queue
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 def worked(client: Any) -> Queue:
@@ -38,8 +38,8 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
 @pytest.mark.parametrize("limit", [2.0, None])
 @pytest.mark.parametrize("name", CALLS)
 def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None) -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     client.timeout = limit
     call = CALLS[name](client)
     asked: list[float | None] = []

@@ -22,7 +22,7 @@ from coord.recipes.membership.party import parse_member
 from coord.recipes.queue import producer as putting
 from coord.recipes.queue import storage as names
 from coord.recipes.registry.instance import parse_instance
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 QUEUE = names.QueueKeys("q")
 JOB = part.ProgressKeys("job")
@@ -36,7 +36,7 @@ def item(key: bytes, value: bytes) -> KeyValue:
 
 
 def shown(value: bytes) -> object:
-    mirror = status.StatusMirror(Place().client(), JOB)
+    mirror = status.StatusMirror(Sandbox().client(), JOB)
     other = b'{"since":1,"state":"running","done":1.5,"total":3.5}'
     mirror.replace(
         [item(JOB.live_start + b"a/" + b"0" * 16, value), item(JOB.live_start + b"b/" + b"0" * 16, other)], 3

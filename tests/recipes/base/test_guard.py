@@ -15,20 +15,20 @@ from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
 from coord.ops import Get, value
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 from tests.support.waiting import in_thread, until
 
 
-def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
-    return sorted(place.server.keys(name + b"/"))
+def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
+    return sorted(sandbox.server.keys(name + b"/"))
 
 
 # --- losing it
 
 
 def test_leaving_the_block_after_a_loss_raises() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     with pytest.raises(LockLost) as caught, Lock(client, "stock") as held:
         client.lose()
     assert caught.value.cause == "unreachable"
@@ -37,7 +37,7 @@ def test_leaving_the_block_after_a_loss_raises() -> None:
 
 
 def test_an_error_of_the_block_is_not_hidden_by_a_loss() -> None:
-    client = Place().client()
+    client = Sandbox().client()
 
     def fail_after_a_loss() -> None:
         with Lock(client, "stock"):
@@ -49,9 +49,9 @@ def test_an_error_of_the_block_is_not_hidden_by_a_loss() -> None:
 
 
 def test_a_process_that_was_stopped_cannot_act() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    place.clock.advance(60)
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
+    sandbox.clock.advance(60)
     assert held.lost.is_set()
     assert held.remaining() == 0
     with pytest.raises(LockLost):
@@ -61,7 +61,7 @@ def test_a_process_that_was_stopped_cannot_act() -> None:
 
 
 def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
-    held = Lock(Place().client(), "stock").acquire()
+    held = Lock(Sandbox().client(), "stock").acquire()
     waiting = in_thread(lambda: held.ended.wait(60))
     until(lambda: held._waiters, "the other thread waits")
     held.release()
@@ -70,8 +70,8 @@ def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
 
 
 def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
 
     def interrupted(_guard: Guard) -> None:
         raise KeyboardInterrupt
@@ -79,11 +79,11 @@ def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: py
     monkeypatch.setattr(Guard, "_notify_release", interrupted)
     with pytest.raises(KeyboardInterrupt):
         held.release()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_loss_is_an_event_and_a_callback() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     reported = threading.Event()
     seen: list[Any] = []
 
@@ -101,7 +101,7 @@ def test_loss_is_an_event_and_a_callback() -> None:
 
 
 def test_a_loss_after_the_release_is_ignored() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     seen: list[Any] = []
     held = Lock(client, "stock", on_lost=seen.append).acquire()
     held.release()
@@ -113,15 +113,15 @@ def test_a_loss_after_the_release_is_ignored() -> None:
 
 
 def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = Lock(client, "stock").acquire()
-    place.server.revoke(held.lease)
+    sandbox.server.revoke(held.lease)
     assert held.state is LeaseState.HELD, "nobody has told it"
     with pytest.raises(LockLost) as caught:
         held.put("k", "v")
     assert caught.value.cause == "revoked"
-    assert place.server.range(Get(b"k")).count == 0
+    assert sandbox.server.range(Get(b"k")).count == 0
     assert held.state is LeaseState.LOST
     assert held.lost.is_set()
     with pytest.raises(LockLost):
@@ -129,8 +129,8 @@ def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
 
 
 def test_a_transaction_may_compare_more() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
     held.put("k", "1")
     done = held.txn().when(value("k") == "1").put("k", "2").get("k").commit()
     assert done.succeeded
@@ -139,12 +139,12 @@ def test_a_transaction_may_compare_more() -> None:
     assert not other.succeeded
     assert other.range(0).items[0].value == b"2"
     held.txn().delete("k").commit()
-    assert place.server.range(Get(b"k")).count == 0
+    assert sandbox.server.range(Get(b"k")).count == 0
 
 
 def test_after_the_release_nothing_is_written() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
     held.release()
     with pytest.raises(NotOwner):
         held.put("k", "v")
@@ -155,11 +155,11 @@ def test_after_the_release_nothing_is_written() -> None:
 
 
 def test_validity_can_be_asked_for() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
     left = held.require(2)
     assert left == pytest.approx(held.remaining())
-    place.clock.advance(8)
+    sandbox.clock.advance(8)
     with pytest.raises(LockLost) as caught:
         held.require(timedelta(seconds=2))
     assert caught.value.remaining == pytest.approx(1.5)
@@ -170,13 +170,13 @@ def test_validity_can_be_asked_for() -> None:
 
 
 def test_repr() -> None:
-    place = Place()
-    lock = Lock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = Lock(sandbox.client(), "stock")
     held = lock.acquire()
     assert repr(held) == f"<Lock 'stock' HELD fence={held.fence} left=9.5s>"
-    place.clock.advance(7)
+    sandbox.clock.advance(7)
     assert repr(held) == f"<Lock 'stock' UNSURE fence={held.fence} left=2.5s>"
-    place.clock.advance(7)
+    sandbox.clock.advance(7)
     assert repr(held) == f"<Lock 'stock' LOST fence={held.fence} left=0.0s>"
     held.release()
     assert "LOST" in repr(held)
@@ -187,7 +187,7 @@ def test_repr() -> None:
 
 
 def test_guards_refuse_pickling() -> None:
-    held = Lock(Place().client(), "stock").acquire()
+    held = Lock(Sandbox().client(), "stock").acquire()
     with pytest.raises(TypeError, match="belongs to one process"):
         pickle.dumps(held)
 
@@ -198,13 +198,13 @@ def test_guards_refuse_pickling() -> None:
 def test_wrong_arguments_are_reported_immediately(wrong: dict[str, Any]) -> None:
     arguments: dict[str, Any] = {"name": "stock", **wrong}
     with pytest.raises(UsageError):
-        Lock(Place().client(), arguments.pop("name"), **arguments)
+        Lock(Sandbox().client(), arguments.pop("name"), **arguments)
 
 
 def test_blocks_of_two_threads_leave_their_own() -> None:
     """One lock object is entered by a thread that lost it and by another that has since acquired it."""
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = Lock(client, "stock")
     entered, leave = threading.Event(), threading.Event()
     errors: list[BaseException] = []
@@ -226,44 +226,44 @@ def test_blocks_of_two_threads_leave_their_own() -> None:
         thread.join(5)
         assert [type(error) for error in errors] == [LockLost]
         assert held.state is LeaseState.HELD
-        assert keys(place) == [held.key]
-    assert keys(place) == []
+        assert keys(sandbox) == [held.key]
+    assert keys(sandbox) == []
 
 
 def test_a_guard_is_a_block_too() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
     with held as same:
         assert same is held
-    assert keys(place) == []
+    assert keys(sandbox) == []
     with pytest.raises(NotOwner), held:
         raise AssertionError("a block was entered without the lock")
 
 
 def test_released_inside_of_the_block() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     with Lock(client, "stock") as held:
         held.release()
         client.lose()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_bytes_are_names_too() -> None:
-    place = Place()
-    lock = Lock(place.client(), b"\xff\x00")
+    sandbox = Sandbox()
+    lock = Lock(sandbox.client(), b"\xff\x00")
     with lock:
-        assert place.server.keys(b"\xff\x00/")
+        assert sandbox.server.keys(b"\xff\x00/")
     assert lock.name == "\\xff\x00"
 
 
 def test_a_session_remembers_no_guard_that_is_gone() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = Lock(client, "stock")
     for _ in range(5):
         lock.acquire().release()
         Lock(client, "stock").__enter__()
         gc.collect()
-        client.place.clock.advance(0.01)
+        client.sandbox.clock.advance(0.01)
         client.keep()
     assert not client.sessions()[0]._listeners

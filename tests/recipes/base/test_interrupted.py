@@ -25,7 +25,7 @@ from coord.ops import Get
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._methods import AsyncRecipes
 from tests.support import direct_backend as direct
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 RECIPES: dict[str, Callable[[Any], Any]] = {
     "register": lambda client: client.register("orders", "a:1"),
@@ -43,16 +43,16 @@ RECIPES: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def left_behind(place: Place) -> list[bytes]:
+def left_behind(sandbox: Sandbox) -> list[bytes]:
     """Return the leased keys once the keepers have finished their pending work."""
     found: list[bytes] = []
     for collect in (bool, gc.collect):  # slower than everything else, and rarely needed
         collect()
-        for client in place.clients:
+        for client in sandbox.clients:
             client.keep()
-            place.clock.advance(2)
+            sandbox.clock.advance(2)
             client.keep()
-        found = [item.key for item in place.server.range(Get(b"\0", b"\0")).items if item.lease]
+        found = [item.key for item in sandbox.server.range(Get(b"\0", b"\0")).items if item.lease]
         if not found:
             break
     return found
@@ -104,9 +104,9 @@ class Handler:
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
     """The test decides when its background tasks run."""
 
-    def __init__(self, place: Place) -> None:
-        super().__init__(place, 1)
-        place.clients.append(self)
+    def __init__(self, sandbox: Sandbox) -> None:
+        super().__init__(sandbox, 1)
+        sandbox.clients.append(self)
         self.programs: list[Any] = []
         self.stopped: list[Any] = []
 
@@ -131,10 +131,10 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
     "ignore::pytest.PytestUnraisableExceptionWarning",  # an exception raised while a generator is being closed is lost
 )
 def test_a_signal_handler_raises(recipe: str) -> None:
-    RECIPES[recipe](Client(Place()))  # imports the recipe; an interrupted import can leave its lock held
+    RECIPES[recipe](Client(Sandbox()))  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():
-        place = Place()
-        client = Client(place)
+        sandbox = Sandbox()
+        client = Client(sandbox)
         handler = Handler(number)
         with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
             pass
@@ -143,7 +143,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         while client.programs:  # threads that were never stopped must still exit
             with contextlib.suppress(ClosedError):
                 run_blocking(client.programs.pop()(client))
-        assert left_behind(place) == [], f"interrupted at moment {number}"
+        assert left_behind(sandbox) == [], f"interrupted at moment {number}"
         if handler.left >= 0:  # the interrupt never fired
             assert number > 20, "too few moments were tried"
             return
@@ -155,9 +155,9 @@ def test_a_signal_handler_raises(recipe: str) -> None:
 class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
     """Every request and wait yields to the event loop, so that the task can be cancelled there."""
 
-    def __init__(self, place: Place) -> None:
-        super().__init__(place, 1)
-        place.clients.append(self)
+    def __init__(self, sandbox: Sandbox) -> None:
+        super().__init__(sandbox, 1)
+        sandbox.clients.append(self)
         self.programs = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str) -> Any:
@@ -183,7 +183,7 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
                 if got is not None:
                     return got
                 if until is not None:
-                    self.place.clock.move_to(max(self.now(), until))
+                    self.sandbox.clock.move_to(max(self.now(), until))
                     return None
         finally:
             forget()
@@ -202,8 +202,8 @@ async def enters(client: AsyncClient, recipe: str) -> None:
 
 @pytest.mark.parametrize("recipe", ["awaited registration", *RECIPES])
 def test_a_task_is_cancelled(recipe: str) -> None:
-    async def main(place: Place, steps: int) -> bool:
-        client = AsyncClient(place)
+    async def main(sandbox: Sandbox, steps: int) -> bool:
+        client = AsyncClient(sandbox)
         task = asyncio.create_task(enters(client, recipe) if recipe in RECIPES else awaits(client))
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -214,9 +214,9 @@ def test_a_task_is_cancelled(recipe: str) -> None:
         return over
 
     for steps in itertools.count():
-        place = Place()
-        over = asyncio.run(main(place, steps))
-        assert left_behind(place) == [], f"cancelled after {steps} steps"
+        sandbox = Sandbox()
+        over = asyncio.run(main(sandbox, steps))
+        assert left_behind(sandbox) == [], f"cancelled after {steps} steps"
         if over:
             assert steps >= 3, "too few steps were tried"
             return

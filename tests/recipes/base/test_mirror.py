@@ -15,7 +15,7 @@ from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import Instance, new_instance
 from coord.recipes.registry.panic_mode import PanicMode
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
 
@@ -41,21 +41,21 @@ B = new_instance("s", "b:1", id="b")
 
 
 def test_a_new_lease_is_no_change() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([stored(A, 2)], 2)
     assert mirror.apply([put(A, 9)], 9) == []
     assert mirror.members[0].revision == 9
 
 
 def test_an_instance_overwritten_with_something_else_has_left() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([stored(A, 2)], 2)
     assert reported(mirror.apply([put(A, 3, b"broken")], 3)) == [(LEFT, "a")]
 
 
 def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, logger="coord.registry")
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     stranger = KeyValue(b"coord/services/s/!", b"?")
     mirror.replace([stranger, stored(A, 2)], 2)
     mirror.apply([WatchEvent(EventKind.PUT, stranger)], 3)
@@ -68,17 +68,17 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
 # --- following
 
 
-def register(place: Place, *instances: Instance) -> None:
+def register(sandbox: Sandbox, *instances: Instance) -> None:
     for each in instances:
-        place.server.txn(Txn(then=(Put(each.key, each._encode()),)))
+        sandbox.server.txn(Txn(then=(Put(each.key, each._encode()),)))
 
 
-def leave(place: Place, instance: Instance) -> None:
-    place.server.txn(Txn(then=(Delete(instance.key),)))
+def leave(sandbox: Sandbox, instance: Instance) -> None:
+    sandbox.server.txn(Txn(then=(Delete(instance.key),)))
 
 
-def following(place: Place) -> tuple[DirectBackend, InstanceMirror]:
-    client = place.client()
+def following(sandbox: Sandbox) -> tuple[DirectBackend, InstanceMirror]:
+    client = sandbox.client()
     return client, InstanceMirror(client, "s")
 
 
@@ -87,68 +87,68 @@ def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[
 
 
 def test_an_empty_service_is_reported_once() -> None:
-    place = Place()
-    client, follower = following(place)
+    sandbox = Sandbox()
+    client, follower = following(sandbox)
     assert step(follower) == []
-    client.while_waiting.append(lambda: register(place, A))
+    client.while_waiting.append(lambda: register(sandbox, A))
     assert step(follower) == [(JOINED, "a")]
 
 
 def test_services_with_a_common_prefix_are_separate() -> None:
-    place = Place()
-    register(place, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
-    assert step(following(place)[1]) == [(JOINED, "a")]
-    assert len(step(InstanceMirror(place.client(), ""))) == 3
+    sandbox = Sandbox()
+    register(sandbox, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
+    assert step(following(sandbox)[1]) == [(JOINED, "a")]
+    assert len(step(InstanceMirror(sandbox.client(), ""))) == 3
 
 
 def test_changes_between_the_read_and_the_watch_are_seen() -> None:
-    place = Place()
-    _, follower = following(place)
-    plain = place.server.range
+    sandbox = Sandbox()
+    _, follower = following(sandbox)
+    plain = sandbox.server.range
 
     def range_(request: Any) -> Any:
         found = plain(request)
-        register(place, A)
+        register(sandbox, A)
         return found
 
-    place.server.range = range_  # type: ignore[method-assign]  # another client registers concurrently
+    sandbox.server.range = range_  # type: ignore[method-assign]  # another client registers concurrently
     assert step(follower) == []
     assert step(follower) == [(JOINED, "a")]
 
 
 def test_after_a_compaction_the_difference_is_reported() -> None:
-    place = Place()
-    register(place, A)
-    _, follower = following(place)
+    sandbox = Sandbox()
+    register(sandbox, A)
+    _, follower = following(sandbox)
     step(follower)
-    register(place, B)
-    leave(place, A)
-    place.server.compact()
+    register(sandbox, B)
+    leave(sandbox, A)
+    sandbox.server.compact()
     assert step(follower) == [(LEFT, "a"), (JOINED, "b")]
-    register(place, A)
+    register(sandbox, A)
     assert step(follower) == [(JOINED, "a")]
 
 
 def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    register(place, A)
-    client, follower = following(place)
+    sandbox = Sandbox()
+    register(sandbox, A)
+    client, follower = following(sandbox)
     step(follower)
-    leave(place, A)
+    leave(sandbox, A)
     assert step(follower) == [(LEFT, "a")]
     (watcher,) = client.hub.watchers.values()
     watcher.inbox.fail(HistoryLost("another cluster answers"))
     client.hub.watchers.clear()
-    register(place, B)
+    register(sandbox, B)
     assert not follower.snapshot
     assert step(follower) == [(JOINED, "b")]
     assert "reading the registered instances again" in caplog.text
 
 
 def test_an_unreachable_server_is_retried() -> None:
-    place = Place()
-    register(place, A)
-    client, follower = following(place)
+    sandbox = Sandbox()
+    register(sandbox, A)
+    client, follower = following(sandbox)
     client.failures += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
     before = client.now()
     assert step(follower) == [(JOINED, "a")]
@@ -159,7 +159,7 @@ def test_an_unreachable_server_is_retried() -> None:
 
 
 def test_only_instances_with_all_tags_are_shown() -> None:
-    mirror = InstanceMirror(Place().client(), "s", tags={"v": "3", "x": "y"})
+    mirror = InstanceMirror(Sandbox().client(), "s", tags={"v": "3", "x": "y"})
     both, one = ({"v": "3", "x": "y", "more": ""}, {"v": "3"})
     first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
     other = new_instance("s", "a", id="b", metadata=one)
@@ -170,7 +170,7 @@ def test_only_instances_with_all_tags_are_shown() -> None:
 
 def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
     panic_mode = PanicMode(0.5, minimum=1)
-    mirror = InstanceMirror(Place().client(), "s", panic_mode, tags={"v": "3"})
+    mirror = InstanceMirror(Sandbox().client(), "s", panic_mode, tags={"v": "3"})
     mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)
     assert reported(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
     assert not mirror.retained

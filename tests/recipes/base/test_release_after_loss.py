@@ -16,40 +16,40 @@ from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
-def keys(place: Place) -> list[bytes]:
-    return sorted(place.server.keys(b"stock/"))
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sorted(sandbox.server.keys(b"stock/"))
 
 
-def revoke(place: Place, held: GuardBase) -> None:
-    place.server.revoke(held.lease)
+def revoke(sandbox: Sandbox, held: GuardBase) -> None:
+    sandbox.server.revoke(held.lease)
 
 
-def delete(place: Place, held: GuardBase) -> None:
-    place.server.txn(Txn(then=(Delete(held.key),)))
+def delete(sandbox: Sandbox, held: GuardBase) -> None:
+    sandbox.server.txn(Txn(then=(Delete(held.key),)))
 
 
 @pytest.mark.parametrize("take_away", [revoke, delete])
 def test_leaving_the_block_raises(take_away: Any) -> None:
-    place = Place()
-    with pytest.raises(LockLost) as caught, Lock(place.client(), "stock") as held:
-        take_away(place, held)
+    sandbox = Sandbox()
+    with pytest.raises(LockLost) as caught, Lock(sandbox.client(), "stock") as held:
+        take_away(sandbox, held)
     assert caught.value.cause == held.cause == "revoked"
     assert caught.value.fence == held.fence
 
 
 @pytest.mark.parametrize("take_away", [revoke, delete])
 def test_release_returns_false(take_away: Any) -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    take_away(place, held)
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
+    take_away(sandbox, held)
     assert held.release() is False
 
 
 def test_it_costs_no_request_and_the_key_is_used_again() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = Lock(client, "stock")
     first = lock.acquire()
     client.requests.clear()
@@ -61,8 +61,8 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
 @pytest.mark.parametrize("happened", [False, True])
 def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The keeper retries the deletion, and finds no key if the first one was applied."""
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = Lock(client, "stock")
     plain = client._delete
 
@@ -74,9 +74,9 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
     with lock as held:
         monkeypatch.setattr(client, "_delete", delete)
     monkeypatch.undo()
-    place.clock.advance(CLEANUP_SECONDS)
+    sandbox.clock.advance(CLEANUP_SECONDS)
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert held.cause == "withdrawn"
     assert lock.acquire().key != held.key, "the first deletion may still come"
 
@@ -85,24 +85,24 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
 
 
 def test_leadership() -> None:
-    place = Place()
-    election = Election(programs(place.client()), "stock")
+    sandbox = Sandbox()
+    election = Election(programs(sandbox.client()), "stock")
     with pytest.raises(LeadershipLost), election.lead("a") as leader:
-        delete(place, leader)
-    delete(place, election.campaign("a"))
+        delete(sandbox, leader)
+    delete(sandbox, election.campaign("a"))
     assert election.resign() is False
 
 
 def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
-    place = Place()
-    election = Election(programs(place.client()), "stock")
+    sandbox = Sandbox()
+    election = Election(programs(sandbox.client()), "stock")
     terms: list[int] = []
 
     @election.leader_only
     def work(leader: Leadership) -> int:
         terms.append(leader.term)
         if len(terms) == 1:
-            delete(place, leader)
+            delete(sandbox, leader)
         return leader.term
 
     assert work() == terms[-1]
@@ -110,25 +110,25 @@ def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
 
 
 def test_one_of_several_names() -> None:
-    place = Place()
-    locks = Locks(place.client(), "stock", "till")
+    sandbox = Sandbox()
+    locks = Locks(sandbox.client(), "stock", "till")
     with pytest.raises(LockLost), locks as held:
-        place.server.txn(Txn(then=(Delete(held.keys["stock"]),)))
-    assert not place.server.keys(b"till/")
+        sandbox.server.txn(Txn(then=(Delete(held.keys["stock"]),)))
+    assert not sandbox.server.keys(b"till/")
 
 
 def test_of_a_re_entrant_lock_who_leaves_last_is_reported() -> None:
-    place = Place()
-    lock = RLock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = RLock(sandbox.client(), "stock")
     outer = lock.acquire()
     with lock as inner:
-        delete(place, inner)
+        delete(sandbox, inner)
     assert outer.release() is False
 
 
 def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
     plain = GuardBase._leave
 
     async def leave(guard: GuardBase, error: BaseException | None) -> None:

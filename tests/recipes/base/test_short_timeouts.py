@@ -16,14 +16,14 @@ from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.rate_limit import RateLimit
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 LATENCY = 0.03
 
 
 class DistantClient(DirectBackend):
     def _begin(self, request: Any, deadline: float | None) -> None:
-        self.place.clock.advance(LATENCY)
+        self.sandbox.clock.advance(LATENCY)
         super()._begin(request, deadline)
 
 
@@ -51,19 +51,19 @@ CALLS: dict[str, Callable[[Any, float], object]] = {
 
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_that_need_not_wait_succeeds(name: str) -> None:
-    assert CALLS[name](DistantClient(Place(), 1), 0.02)
+    assert CALLS[name](DistantClient(Sandbox(), 1), 0.02)
 
 
 def test_waiting_for_others_still_ends_early() -> None:
-    place = Place()
-    with Lock(DirectBackend(place, 1), "stock"):
-        began = place.clock.now()
-        assert not Lock(DistantClient(place, 2), "stock").acquire(timeout=0.02)
-        assert place.clock.now() - began < 6 * LATENCY
+    sandbox = Sandbox()
+    with Lock(DirectBackend(sandbox, 1), "stock"):
+        began = sandbox.clock.now()
+        assert not Lock(DistantClient(sandbox, 2), "stock").acquire(timeout=0.02)
+        assert sandbox.clock.now() - began < 6 * LATENCY
 
 
 def test_an_outage_is_not_reported_as_contention() -> None:
-    client = DirectBackend(Place(), 1)
+    client = DirectBackend(Sandbox(), 1)
     client.failures = [CallTimeout("no response")] * 100
     with pytest.raises(CallTimeout):
         Lock(client, "stock").acquire(timeout=0.02)
@@ -80,7 +80,7 @@ def test_a_non_blocking_call_is_not_attempted_during_a_long_outage(name: str, mo
     def unreachable() -> None:
         raise CallTimeout("unreachable for a while")
 
-    client = DirectBackend(Place(), 1)
+    client = DirectBackend(Sandbox(), 1)
     monkeypatch.setattr(client, "check_reachable", unreachable)
     with pytest.raises(CallTimeout, match="unreachable for a while"):
         NON_BLOCKING[name](client, 0)

@@ -15,7 +15,7 @@ from coord.recipes._base.members import ChangeKind
 from coord.recipes._base.snapshot import RangeSnapshot
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import new_instance, parse_instance
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 NAMES = "abcd"
 
@@ -52,7 +52,7 @@ revisions = st.lists(
 
 @given(revisions)
 def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bool]]) -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     model: dict[bytes, str] = {}
     reported: dict[bytes, str] = {}
     snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
@@ -81,7 +81,7 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
 
 
 def test_events_and_differences_touch_only_what_changed() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
     with patch.object(RangeSnapshot, "_copy", side_effect=AssertionError):
         for revision in range(2, 100):
@@ -91,7 +91,7 @@ def test_events_and_differences_touch_only_what_changed() -> None:
 
 
 def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot
     for revision in range(2, 200):
@@ -101,7 +101,7 @@ def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
 
 
 def test_unused_snapshots_are_freed() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     for revision in range(1, 20):
         mirror.apply([event("a", revision, revision)], revision)
         _ = mirror.snapshot
@@ -116,7 +116,7 @@ def test_equal_instances_are_parsed_once() -> None:
 
 
 def test_a_reader_waits_until_a_revision_is_applied() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
+    mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot
     found: list[list[str]] = []

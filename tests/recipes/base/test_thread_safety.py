@@ -28,7 +28,7 @@ from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.rate_limit import RateLimit
 from coord.recipes.queue import producer as putting
 from tests.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def at_each_switch_halfway(
 ) -> Iterator[int]:
     """Run the work that `make` returns once, then in both threads. Yield the number of runs."""
     for interrupt in everywhere(*modules):
-        client = Place().client()
+        client = Sandbox().client()
         work = make(client)
         work()
         halfway = Halfway(client, other, work)
@@ -93,8 +93,8 @@ def at_each_switch_halfway(
 def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolExecutor) -> None:
     """Regression: one thread searched the list of guards while others removed from it, causing an `IndexError` and a
     lock that was renewed forever."""
-    place = Place()
-    pool = Semaphore(place.client(), "pool", 10)
+    sandbox = Sandbox()
+    pool = Semaphore(sandbox.client(), "pool", 10)
 
     def work() -> None:
         with pool as mine:
@@ -111,7 +111,7 @@ def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolEx
 
 
 def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: ThreadPoolExecutor) -> None:
-    stock = RLock(Place().client(), "stock", owner="order-42")
+    stock = RLock(Sandbox().client(), "stock", owner="order-42")
     stock.acquire()
     stock.acquire()
     for interrupt in at_each_switch(other, (taking,), stock.release, stock.release):
@@ -148,7 +148,7 @@ def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
 
 def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> None:
     """Regression: `campaign` returned None if another thread resigned at that moment."""
-    client: Any = Place().client()
+    client: Any = Sandbox().client()
     cron = Election(client, "cron")
 
     def work() -> None:

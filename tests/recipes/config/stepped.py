@@ -13,7 +13,7 @@ from coord.recipes._blocking.config.config import Config
 from coord.recipes.config.keys import KeyRanges
 from coord.recipes.config.state import ConfigChange
 from tests.support.direct_backend import DirectBackend
-from tests.support.direct_backend import Place as Server
+from tests.support.direct_backend import Sandbox as Server
 
 
 @dataclass(frozen=True)

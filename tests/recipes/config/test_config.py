@@ -16,7 +16,7 @@ from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ConfigInvalid, RequestRefused, Unavailable, UsageError
 from coord.recipes.config.state import ConfigChange, PendingChange
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
-from tests.support.direct_backend import Place as Server
+from tests.support.direct_backend import Sandbox as Server
 
 
 @pytest.fixture

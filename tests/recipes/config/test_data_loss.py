@@ -12,20 +12,20 @@ from coord._core.model import DEFAULT
 from coord.errors import ConfigLost, UsageError
 from coord.ops import Delete, Put, Txn
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @pytest.fixture
 def client() -> Client:
-    made = Client(Place(), 1)
-    made.place.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
+    made = Client(Sandbox(), 1)
+    made.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
     return made
 
 
 def lose_data(client: Client, *backup: Put) -> None:
-    client.place.server.txn(Txn(then=(Delete(b"/app/", b"/app0"),)))
-    client.place.server.txn(Txn(then=backup))
-    client.place.clock.advance(1)
+    client.sandbox.server.txn(Txn(then=(Delete(b"/app/", b"/app0"),)))
+    client.sandbox.server.txn(Txn(then=backup))
+    client.sandbox.clock.advance(1)
     client.history_lost_at = client.now()
 
 
@@ -42,14 +42,14 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         with pytest.raises(UsageError, match="name cannot be removed"):
             opened.update(name=DEFAULT)
         assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
-        assert (stored(client.place), lost_fields(opened)) == ({"/app/level": b"6"}, ("name",))
+        assert (stored(client.sandbox), lost_fields(opened)) == ({"/app/level": b"6"}, ("name",))
         following: Any = opened._following
         following.follower.close()  # read again, as after a compaction
         catch_up(opened)
         opened.update(level=DEFAULT)
         assert opened.current == Settings(0, "production")
         opened.update_stored(opened.kept)
-        assert (opened.error, stored(client.place)) == (None, {"/app/name": b"production"})
+        assert (opened.error, stored(client.sandbox)) == (None, {"/app/name": b"production"})
         opened.update(name=DEFAULT)
         assert (opened.current, opened.error) == (Settings(), None)
 
@@ -74,7 +74,7 @@ def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None
 
 def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
     with config(client) as opened:
-        client.place.server.put(b"/app/level", b"eight")
+        client.sandbox.server.put(b"/app/level", b"eight")
         assert catch_up(opened)[0].error is not None
         lose_data(client)
         assert (catch_up(opened), opened.current) == ([], Settings(5, "production"))

@@ -13,7 +13,7 @@ from coord.recipes._blocking.config.config import Config
 from coord.recipes.config.keys import ROLLOUT_PATH
 from coord.recipes.config.rollout import Process, Rollout, parse_rollout, start_rollout, this_process, visible_texts
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
-from tests.support.direct_backend import Place as Server
+from tests.support.direct_backend import Sandbox as Server
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from coord.errors import ConfigInvalid, UsageError
 from coord.integrations.pydantic_settings import live
 from tests.recipes.config.models import Colour, Db, Level, PydanticDb
 from tests.recipes.config.stepped import Client, config, stored
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 TEXT = st.text() | st.sampled_from(["5", "true", '"x"', "[]", "1e999", " 1"])
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -64,7 +64,7 @@ def model_of(flavour: str, kind: Any) -> Any:
 
 
 def read_back(model: Any, changes: Any) -> Any:
-    server = Place()
+    server = Sandbox()
     config(Client(server, 1), model).update(changes)
     with config(Client(server, 2), model) as reader:
         return reader.current
@@ -105,7 +105,7 @@ MAPS = st.dictionaries(NAMES, JSON, max_size=3)
 @settings(max_examples=40, deadline=None)
 @given(maps=st.lists(MAPS, min_size=1, max_size=3), entry=JSON)
 def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[dict[str, Any]], entry: Any) -> None:
-    server = Place()
+    server = Sandbox()
 
     def read() -> Any:
         with config(Client(server, 2), model, defaults={"value": {"revoked": None}}) as reader:
@@ -138,7 +138,7 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
 @given(data=st.data())
 def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
     values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
-    value, server = data.draw(values | st.none()), Place()
+    value, server = data.draw(values | st.none()), Sandbox()
     defaults = {"value": data.draw(values)}
     config(Client(server, 1), dict, defaults=defaults).update(value=value)
     with config(Client(server, 2), dict, defaults=defaults) as reader:
@@ -164,7 +164,7 @@ def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObje
 def test_text_is_parsed_as_the_type_of_the_default(
     monkeypatch: pytest.MonkeyPatch, source: str, default: Any, text: str, value: Any
 ) -> None:
-    server = Place()
+    server = Sandbox()
     if source == "store":
         server.server.put(b"/app/value", text.encode())
     else:
@@ -184,7 +184,7 @@ def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
         level: int
 
     with pytest.raises(UsageError, match=r"use `typing_extensions\.TypedDict`"):
-        config(Client(Place(), 1), Model)
+        config(Client(Sandbox(), 1), Model)
 
 
 def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:
@@ -213,7 +213,7 @@ def test_root_models(model: Any, changes: Any, root: Any) -> None:
     ],
 )
 def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
-    server = Place()
+    server = Sandbox()
     with pytest.raises(ConfigInvalid, match=r"^value: "):
         config(Client(server, 1), model).update(value=value)
     assert stored(server) == {}

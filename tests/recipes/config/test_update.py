@@ -28,8 +28,8 @@ from coord.recipes.config.history import ChangeMetadata, parse_entry, read_histo
 from coord.recipes.config.state import ConfigChange
 from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
-from tests.support.direct_backend import Place
-from tests.support.direct_backend import Place as Server
+from tests.support.direct_backend import Sandbox
+from tests.support.direct_backend import Sandbox as Server
 
 
 @pytest.fixture
@@ -407,7 +407,7 @@ def test_invalid_options(client: Client, options: Any) -> None:
 
 
 def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
-    tool: Config[dict[str, Any]] = Config(Client(Place(), 1), "/app/", author="console")
+    tool: Config[dict[str, Any]] = Config(Client(Sandbox(), 1), "/app/", author="console")
     tool.update_stored({"workers": "4", "level": "info"})
     seen = tool.stored()
     change = tool.update_stored({"workers": "5", "level": None}, if_revision=seen.revision)

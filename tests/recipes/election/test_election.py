@@ -16,7 +16,7 @@ from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.election import RoleReport
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 class Client(DirectBackend):
@@ -28,52 +28,52 @@ class Client(DirectBackend):
         raise AssertionError(name)
 
 
-def client_of(place: Place) -> Client:
-    made = Client(place, len(place.clients) + 1)
-    place.clients.append(made)
+def client_of(sandbox: Sandbox) -> Client:
+    made = Client(sandbox, len(sandbox.clients) + 1)
+    sandbox.clients.append(made)
     return made
 
 
-def keys(place: Place) -> list[bytes]:
-    return sorted(place.server.keys(b"cron/"))
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sorted(sandbox.server.keys(b"cron/"))
 
 
 class OtherCandidate:
     """Add another client's candidate to the end of the queue."""
 
-    def __init__(self, place: Place, value: bytes) -> None:
-        self.client = client_of(place)
+    def __init__(self, sandbox: Sandbox, value: bytes) -> None:
+        self.client = client_of(sandbox)
         session = self.client.keeper
         self.key = b""
         outcome: list[Any] = []
         session.request_session(10, outcome.append)
         self.client.keep()
         self.key = b"cron/%x-1" % outcome[0].lease
-        place.server.txn(Txn(then=(Put(self.key, value, outcome[0].lease),)))
+        sandbox.server.txn(Txn(then=(Put(self.key, value, outcome[0].lease),)))
 
 
 # --- leading
 
 
 def test_a_block_leads_and_resigns() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     with election.lead("a") as leader:
-        assert keys(place) == [leader.key]
-        assert leader.term == leader.fence == place.server.create_revision(leader.key)
+        assert keys(sandbox) == [leader.key]
+        assert leader.term == leader.fence == sandbox.server.create_revision(leader.key)
         assert election.leading is leader
         found = election.leader()
         assert found is not None
         assert (found.text, found.key, found.term, found.lease) == ("a", leader.key, leader.term, leader.lease)
         assert repr(leader).startswith("<Leadership 'cron' HELD")
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert election.leader() is None
     assert election.leading is None
     assert leader.ended, "work in other threads learns that leadership ended"
 
 
 def test_a_term_costs_two_requests() -> None:
-    client = client_of(Place())
+    client = client_of(Sandbox())
     election = Election(client, "cron")
     election.campaign("a").resign()
     client.requests.clear()
@@ -82,7 +82,7 @@ def test_a_term_costs_two_requests() -> None:
 
 
 def test_without_a_value_the_process_is_described() -> None:
-    election = Election(client_of(Place()), "cron")
+    election = Election(client_of(Sandbox()), "cron")
     with election.lead():
         found = election.leader()
         assert found is not None
@@ -90,14 +90,14 @@ def test_without_a_value_the_process_is_described() -> None:
 
 
 def test_a_lock_of_the_same_name_excludes_it() -> None:
-    place = Place()
-    with Election(client_of(place), "cron").lead("a"):
-        assert Lock(client_of(place), "cron").acquire(blocking=False) is False
+    sandbox = Sandbox()
+    with Election(client_of(sandbox), "cron").lead("a"):
+        assert Lock(client_of(sandbox), "cron").acquire(blocking=False) is False
 
 
 def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     with pytest.raises(LeadershipLost) as caught:
         lead_until_lost(client)
     assert caught.value.cause == "unreachable"
@@ -115,35 +115,35 @@ def lead_until_lost(client: Client) -> None:
 
 
 def test_the_store_refuses_a_proclamation_of_a_former_leader() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
-    place.server.txn(Txn(then=(Delete(leader.key),)))
+    sandbox.server.txn(Txn(then=(Delete(leader.key),)))
     with pytest.raises(LeadershipLost):
         election.proclaim("b")
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert leader.state is LeaseState.LOST
 
 
 def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     leader = Election(client, "cron").campaign("a")
     seen: list[tuple[bool, int]] = []
     plain = client.withdraw
 
     async def withdraw(*tickets: Any) -> bool:
-        seen.append((leader.ended.is_set(), len(keys(place))))
+        seen.append((leader.ended.is_set(), len(keys(sandbox))))
         return await plain(*tickets)
 
     monkeypatch.setattr(client, "withdraw", withdraw)
     assert leader.resign()
     assert seen == [(True, 1)]
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_an_election_that_does_not_lead_cannot_proclaim_resign_or_transfer() -> None:
-    election = Election(client_of(Place()), "cron")
+    election = Election(client_of(Sandbox()), "cron")
     assert election.resign() is False
     with pytest.raises(NotOwner):
         election.proclaim("a")
@@ -152,12 +152,12 @@ def test_an_election_that_does_not_lead_cannot_proclaim_resign_or_transfer() -> 
 
 
 def test_an_election_remembers_the_leadership_that_it_won() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     election.campaign("a")
-    assert len(keys(place)) == 1
+    assert len(keys(sandbox)) == 1
     assert election.resign() is True
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert election.resign() is False
 
 
@@ -165,12 +165,12 @@ def test_an_election_remembers_the_leadership_that_it_won() -> None:
 
 
 def test_candidates_are_listed_in_order() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
-    OtherCandidate(place, b"b")
-    place.server.put(b"cron/config", b"not a candidate")
-    place.server.put(b"cron/12", b"not a candidate either: it has no lease")
+    OtherCandidate(sandbox, b"b")
+    sandbox.server.put(b"cron/config", b"not a candidate")
+    sandbox.server.put(b"cron/12", b"not a candidate either: it has no lease")
     found = election.candidates()
     assert [each.text for each in found] == ["a", "b"]
     assert found[0].id == leader.key.decode().removeprefix("cron/")
@@ -178,16 +178,16 @@ def test_candidates_are_listed_in_order() -> None:
 
 
 def test_observing_reports_each_change_once() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-    watcher = client_of(place)
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
+    watcher = client_of(sandbox)
     seen = Election(watcher, "cron").observe()
     assert next(seen) is None
     watcher.while_waiting += [
         lambda: election.campaign("a"),
-        lambda: OtherCandidate(place, b"b"),
+        lambda: OtherCandidate(sandbox, b"b"),
         lambda: election.proclaim("a2"),
-        lambda: place.server.put(b"cron/config", b"not a candidate"),
+        lambda: sandbox.server.put(b"cron/config", b"not a candidate"),
         election.resign,
     ]
     assert [each and each.text for each in itertools.islice(seen, 3)] == ["a", "a2", "b"]
@@ -201,18 +201,18 @@ def reported(election: Election, *, until: int, **arguments: Any) -> list[RoleRe
 
 
 def test_a_leader_reports_at_half_the_ttl() -> None:
-    place = Place()
-    before = place.clock.now()
-    received = reported(Election(client_of(place), "cron", ttl=10), until=3)
+    sandbox = Sandbox()
+    before = sandbox.clock.now()
+    received = reported(Election(client_of(sandbox), "cron", ttl=10), until=3)
     assert received == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
-    assert place.clock.now() == pytest.approx(before + 10)
-    assert keys(place) == [], "ending the iteration resigns"
+    assert sandbox.clock.now() == pytest.approx(before + 10)
+    assert keys(sandbox) == [], "ending the iteration resigns"
 
 
 def test_a_follower_turns_leader_and_follower_again() -> None:
-    place = Place()
-    held = Election(client_of(place), "cron").campaign("other")
-    client = client_of(place)
+    sandbox = Sandbox()
+    held = Election(client_of(sandbox), "cron").campaign("other")
+    client = client_of(sandbox)
     received = Election(client, "cron").transitions("me", interval=2)
     first = next(received)
     assert (first.report, first.leader, first.report.leads) == (RoleReport.FIRST_FOLLOWER, None, False)
@@ -221,7 +221,7 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     turned = next(received)
     assert (turned.report, turned.report.leads) == (RoleReport.TURNED_LEADER, True)
     assert isinstance(turned.leader, Leadership)
-    client.while_waiting.append(lambda: place.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
+    client.while_waiting.append(lambda: sandbox.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
     assert next(received).report is RoleReport.TURNED_FOLLOWER
     assert turned.leader.lost
     again = next(received)
@@ -230,22 +230,22 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     again.leader.resign()
     assert next(received).report is RoleReport.TURNED_FOLLOWER
     received.close()  # type: ignore[attr-defined]  # it is a generator
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
-    place = Place()
-    held = Election(client_of(place), "cron").campaign("other")
-    assert reported(Election(client_of(place), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
-    assert keys(place) == [held.key]
+    sandbox = Sandbox()
+    held = Election(client_of(sandbox), "cron").campaign("other")
+    assert reported(Election(client_of(sandbox), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
+    assert keys(sandbox) == [held.key]
 
 
 # --- working as the leader
 
 
 def test_a_leader_only_function_runs_again_after_a_loss() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     terms: list[int] = []
 
     @Election(client, "cron").leader_only
@@ -265,23 +265,23 @@ def test_a_leader_only_function_runs_again_after_a_loss() -> None:
     assert job() == "done"
     assert terms == sorted(set(terms))
     assert len(terms) == 4
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_an_exception_of_the_function_ends_the_call() -> None:
-    place = Place()
+    sandbox = Sandbox()
 
-    @Election(client_of(place), "cron").leader_only
+    @Election(client_of(sandbox), "cron").leader_only
     def job(leader: Leadership) -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         job()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_an_unrelated_not_owner_error_is_not_taken_for_a_loss() -> None:
-    @Election(client_of(Place()), "cron").leader_only
+    @Election(client_of(Sandbox()), "cron").leader_only
     def job(leader: Leadership) -> None:
         raise NotOwner("of something else")
 
@@ -300,14 +300,14 @@ class Inline(DirectBackend):
 @pytest.mark.usefixtures("sigterm")
 @pytest.mark.parametrize("control", ["start", "run"])
 def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    client, calls = Inline(place, 1), list[tuple[float, int]]()
+    sandbox = Sandbox()
+    client, calls = Inline(sandbox, 1), list[tuple[float, int]]()
 
     @Election(client, "cron", ttl=600).leader_only
     def job(leader: Leadership) -> None:
-        calls.append((place.clock.now(), leader.term))
+        calls.append((sandbox.clock.now(), leader.term))
         if len(calls) == 9:
-            place.clock.advance(100)  # a long, healthy term
+            sandbox.clock.advance(100)  # a long, healthy term
         if len(calls) < 10:
             raise ConnectionError("the database is down")
 
@@ -316,11 +316,11 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
     waits[-1] -= 100
     assert all(most / 2 <= wait <= most for wait, most in zip(waits, (1, 2, 4, 8, 16, 32, 60, 60, 1), strict=True))
     assert len({term for _, term in calls}) == 10
-    assert (caplog.text.count("ConnectionError: the database is down"), keys(place)) == (9, [])
+    assert (caplog.text.count("ConnectionError: the database is down"), keys(sandbox)) == (9, [])
 
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
-    client, led = Inline(Place(), 1), list[Leadership]()
+    client, led = Inline(Sandbox(), 1), list[Leadership]()
     client.failures += [SpaceExceeded("full"), HistoryLost("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
@@ -330,9 +330,9 @@ def test_a_started_function_campaigns_again_after_server_failures() -> None:
 
 
 def test_leadership_lasts_if_the_result_of_campaign_is_discarded() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     key = Election(client, "cron").campaign("me").key
     gc.collect()
     client.keep()
-    assert list(place.server.keys(b"cron/")) == [key]
+    assert list(sandbox.server.keys(b"cron/")) == [key]

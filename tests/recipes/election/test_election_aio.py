@@ -14,7 +14,7 @@ from coord.ops import Delete, Txn
 from coord.recipes.election import AsyncElection, AsyncLeadership
 from tests.recipes.election.test_election import OtherCandidate, keys
 from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 class Client(DirectBackend):
@@ -28,16 +28,16 @@ class Client(DirectBackend):
         return self.programs.start(program, name=name)
 
 
-def client_of(place: Place) -> Client:
-    made = Client(place, len(place.clients) + 1)
-    place.clients.append(made)
+def client_of(sandbox: Sandbox) -> Client:
+    made = Client(sandbox, len(sandbox.clients) + 1)
+    sandbox.clients.append(made)
     return made
 
 
 def test_a_resignation_by_another_task_cancels_the_block() -> None:
     async def program() -> None:
-        place = Place()
-        election = AsyncElection(client_of(place), "cron")
+        sandbox = Sandbox()
+        election = AsyncElection(client_of(sandbox), "cron")
         entered = asyncio.Event()
 
         async def body() -> None:
@@ -51,23 +51,23 @@ def test_a_resignation_by_another_task_cancels_the_block() -> None:
         with pytest.raises(LeadershipLost) as caught:
             await task
         assert caught.value.cause == "withdrawn"
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())
 
 
 def test_a_block_that_resigns_or_transfers_continues() -> None:
     async def program() -> None:
-        place = Place()
-        election = AsyncElection(client_of(place), "cron")
-        target = OtherCandidate(place, b"b")
-        place.server.txn(Txn(then=(Delete(target.key),)))
+        sandbox = Sandbox()
+        election = AsyncElection(client_of(sandbox), "cron")
+        target = OtherCandidate(sandbox, b"b")
+        sandbox.server.txn(Txn(then=(Delete(target.key),)))
         async with election.lead("a") as leader:
-            target = OtherCandidate(place, b"b")
+            target = OtherCandidate(sandbox, b"b")
             await leader.transfer("b")
             await turns()
             assert leader.ended
-        assert keys(place) == [target.key]
+        assert keys(sandbox) == [target.key]
         task = asyncio.current_task()
         assert task is not None
         assert task.cancelling() == 0
@@ -77,8 +77,8 @@ def test_a_block_that_resigns_or_transfers_continues() -> None:
 
 def test_observing_ends_with_its_iteration() -> None:
     async def program() -> None:
-        place = Place()
-        election, watcher = AsyncElection(client_of(place), "cron"), client_of(place)
+        sandbox = Sandbox()
+        election, watcher = AsyncElection(client_of(sandbox), "cron"), client_of(sandbox)
         await election.campaign("a")
         async with aclosing(AsyncElection(watcher, "cron").observe()) as seen:  # type: ignore[type-var]  # a generator
             async for leader in seen:
@@ -92,8 +92,8 @@ def test_observing_ends_with_its_iteration() -> None:
 
 def test_leader_only_is_cancelled_by_a_loss_and_runs_again() -> None:
     async def program() -> None:
-        place = Place()
-        client = client_of(place)
+        sandbox = Sandbox()
+        client = client_of(sandbox)
         runs: list[str] = []
 
         @AsyncElection(client, "cron").leader_only
@@ -110,15 +110,15 @@ def test_leader_only_is_cancelled_by_a_loss_and_runs_again() -> None:
 
         assert await job("done") == "done"
         assert runs == ["begun", "cancelled", "begun"]
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())
 
 
 def test_a_started_function_ends_with_its_handle() -> None:
     async def program() -> None:
-        place = Place()
-        election = AsyncElection(client_of(place), "cron")
+        sandbox = Sandbox()
+        election = AsyncElection(client_of(sandbox), "cron")
         runs: list[AsyncLeadership] = []
         begun = asyncio.Event()
 
@@ -136,20 +136,20 @@ def test_a_started_function_ends_with_its_handle() -> None:
         assert handle.running
         assert await handle.stop()
         assert handle.error is None
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())
 
 
 def test_a_started_function_ends_when_the_function_returns() -> None:
     async def program() -> None:
-        place = Place()
-        election = AsyncElection(client_of(place), "cron")
+        sandbox = Sandbox()
+        election = AsyncElection(client_of(sandbox), "cron")
 
         async def work(leader: AsyncLeadership) -> None:
             return None
 
         await election.leader_only(work).start().wait()
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())

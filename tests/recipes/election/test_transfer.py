@@ -19,23 +19,23 @@ from coord.ops import Delete, Put, Txn
 from coord.recipes import election as election_module
 from coord.recipes._blocking.election import Election
 from tests.recipes.election.test_election import Client, OtherCandidate, client_of, keys
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @pytest.mark.parametrize("by", ["key", "id", "value", "candidate"])
 def test_the_target_leads_and_candidates_in_front_lose_their_keys(by: str) -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     leader = election.campaign("a")
-    OtherCandidate(place, b"b")
-    OtherCandidate(place, b"c")
-    behind = OtherCandidate(place, b"d")
+    OtherCandidate(sandbox, b"b")
+    OtherCandidate(sandbox, b"c")
+    behind = OtherCandidate(sandbox, b"d")
     target = election.candidates()[2]
     chosen: Any = {"key": target.key, "id": target.id, "value": "c", "candidate": target}[by]
     client.requests.clear()
     election.transfer(chosen)
-    assert keys(place) == sorted([target.key, behind.key])
+    assert keys(sandbox) == sorted([target.key, behind.key])
     found = election.leader()
     assert found is not None
     assert found.text == "c"
@@ -46,11 +46,11 @@ def test_the_target_leads_and_candidates_in_front_lose_their_keys(by: str) -> No
 
 
 def test_the_first_of_several_candidates_with_one_value_is_chosen() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     election.campaign("same")
-    first = OtherCandidate(place, b"same")
-    OtherCandidate(place, b"same")
+    first = OtherCandidate(sandbox, b"same")
+    OtherCandidate(sandbox, b"same")
     election.transfer("same")
     found = election.leader()
     assert found is not None
@@ -58,98 +58,98 @@ def test_the_first_of_several_candidates_with_one_value_is_chosen() -> None:
 
 
 def test_a_transfer_to_the_leader_itself_changes_nothing() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
     election.transfer("a")
     assert leader.state is LeaseState.HELD
 
 
-def add_go_candidate(place: Place) -> None:
-    place.server.grant(0x77, 1000)
-    place.server.txn(Txn(then=(Put(b"cron/77", b"go", lease=0x77),)))
+def add_go_candidate(sandbox: Sandbox) -> None:
+    sandbox.server.grant(0x77, 1000)
+    sandbox.server.txn(Txn(then=(Put(b"cron/77", b"go", lease=0x77),)))
 
 
 def test_a_transfer_waits_for_a_go_candidate_in_front() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     leader = election.campaign("a")
-    add_go_candidate(place)
-    target = OtherCandidate(place, b"c")
+    add_go_candidate(sandbox)
+    target = OtherCandidate(sandbox, b"c")
     with pytest.raises(WaitTimeout):
         election.transfer("c", timeout=0)
-    before = place.clock.now()
+    before = sandbox.clock.now()
     with pytest.raises(WaitTimeout):
         election.transfer("c", timeout=3)
-    assert place.clock.now() == pytest.approx(before + 3)
+    assert sandbox.clock.now() == pytest.approx(before + 3)
     leader.check()
-    client.while_waiting.append(lambda: place.server.txn(Txn(then=(Delete(b"cron/77"),))))
+    client.while_waiting.append(lambda: sandbox.server.txn(Txn(then=(Delete(b"cron/77"),))))
     election.transfer("c", timeout=3)
-    assert keys(place) == [target.key]
+    assert keys(sandbox) == [target.key]
 
 
 def test_many_candidates_in_front_are_deleted_in_several_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(election_module, "MAX_DELETIONS", 3)
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     election.campaign("a")
     for number in range(10):
-        OtherCandidate(place, b"%d" % number)
+        OtherCandidate(sandbox, b"%d" % number)
     client.requests.clear()
     election.transfer("9")
     assert [len(each.then) for each in client.requests if isinstance(each, Txn) and each.compares] == [3, 3, 4]
     found = election.leader()
     assert found is not None
     assert found.text == "9"
-    assert len(keys(place)) == 1
+    assert len(keys(sandbox)) == 1
 
 
 def test_a_transfer_that_was_not_sent_leaves_the_leader() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     leader = election.campaign("a")
-    OtherCandidate(place, b"b")
+    OtherCandidate(sandbox, b"b")
     fail_writes(client, Unavailable("down"), happens=False)
     with pytest.raises(CallTimeout):
         election.transfer("b", timeout=2)
     leader.check()
-    assert leader.key in keys(place)
+    assert leader.key in keys(sandbox)
 
 
 def test_without_any_answer_leadership_is_given_up() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     leader = election.campaign("a")
-    target = OtherCandidate(place, b"b")
+    target = OtherCandidate(sandbox, b"b")
     fail_writes(client, OutcomeUnknown("lost"), happens=False)
     with pytest.raises(OutcomeUnknown):
         election.transfer("b", timeout=2)
     assert leader.ended
     with pytest.raises(NotOwner):
         leader.check()
-    assert keys(place) == [target.key], "a late one could still delete our key, so we leave"
+    assert keys(sandbox) == [target.key], "a late one could still delete our key, so we leave"
 
 
 def test_a_leader_whose_key_was_deleted_learns_of_it() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
+    sandbox = Sandbox()
+    election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
-    OtherCandidate(place, b"b")
-    place.server.txn(Txn(then=(Delete(leader.key),)))
+    OtherCandidate(sandbox, b"b")
+    sandbox.server.txn(Txn(then=(Delete(leader.key),)))
     with pytest.raises(LeadershipLost):
         election.transfer("b")
 
 
 def test_leadership_is_not_proven_during_a_transfer() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     election = Election(client, "cron")
     leader = election.campaign("a")
-    OtherCandidate(place, b"b")
+    OtherCandidate(sandbox, b"b")
     seen: list[Any] = []
     plain = client._commit
 

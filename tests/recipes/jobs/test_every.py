@@ -26,7 +26,7 @@ from coord.recipes._blocking.jobs.every import Every
 from coord.recipes.jobs import every as every_module
 from coord.recipes.jobs.every import AsyncEvery, Cron, Interval, JobOptions, JobRunner
 from coord.recipes.jobs.runs import JobRun, RunOutcome
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 RUNS = b"coord/every/cleanup/runs/"
 
@@ -107,13 +107,13 @@ def test_cron_when_daylight_saving_time_changes(expression: str, start: str, exp
 def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """This also holds if another process takes over during a daylight saving time change."""
     monkeypatch.setattr(every_module, "CLOCK_CHECK_SECONDS", 900.0)
-    place = Place()
-    start = berlin(day).timestamp() - place.clock.now()
+    sandbox = Sandbox()
+    start = berlin(day).timestamp() - sandbox.clock.now()
     options = JobOptions(b"report", Cron("30 2 * * *", "Europe/Berlin"), 10, 3600.0)
     runs: list[float] = []
 
     def lead(nights: int) -> None:
-        client = place.client()
+        client = sandbox.client()
 
         async def body(held: Guard, run: JobRun) -> JobRun:
             runs.append((run.due - berlin(f"{day} 02:30").timestamp()) / 3600)
@@ -130,7 +130,7 @@ def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], m
             run_blocking(program())
 
     lead(2)
-    place.clock.advance(1800)
+    sandbox.clock.advance(1800)
     lead(3)
     assert runs == list(hours)
 
@@ -150,7 +150,7 @@ def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], m
 )
 def test_invalid_schedules(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
-        Every(Place().client(), name="x", **wrong)
+        Every(Sandbox().client(), name="x", **wrong)
 
 
 @pytest.mark.parametrize(
@@ -170,22 +170,22 @@ def test_invalid_durations(written: object) -> None:
 @pytest.mark.parametrize("endless", [float("inf"), 10**400, timedelta.max, "9" * 400 + "d"])
 def test_longer_durations_are_reduced_to_the_longest(endless: Any) -> None:
     assert seconds(endless, "every") == LONGEST
-    assert repr(Every(Place().client(), endless, name="x", offset=endless, grace=endless))
+    assert repr(Every(Sandbox().client(), endless, name="x", offset=endless, grace=endless))
 
 
 def test_runs_are_remembered() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     job = every(client, keep=3)
     began = time.time()
     with pytest.raises(Enough):
         job.run(times(6))
-    newest, *rest = every(place.client()).history()
+    newest, *rest = every(sandbox.client()).history()
     assert newest.outcome is RunOutcome.LOST
     assert [run.outcome for run in rest] == [RunOutcome.DONE] * 2
     assert newest.due > rest[0].due > rest[1].due > began - 1
     assert rest[0].due <= rest[0].began <= rest[0].ended
-    assert len(place.server.keys(b"coord/every/cleanup/line/")) == 0
+    assert len(sandbox.server.keys(b"coord/every/cleanup/line/")) == 0
     assert len(job.history(1)) == 1
     job.reset()
     assert job.history() == []
@@ -194,7 +194,7 @@ def test_runs_are_remembered() -> None:
 @pytest.mark.parametrize("failure", [SpaceExceeded("full"), HistoryLost("restored")])
 def test_server_failures_do_not_end_the_job(failure: CoordError) -> None:
     """Regression: every process that led while the server was full gave up, so the job never ran again."""
-    client = Place().client()
+    client = Sandbox().client()
 
     def then() -> None:
         client.failures.append(failure)  # for recording the end, and then the next start
@@ -205,17 +205,17 @@ def test_server_failures_do_not_end_the_job(failure: CoordError) -> None:
 
 
 def test_a_failure_is_recorded_and_logged(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
+    sandbox = Sandbox()
     with pytest.raises(Enough), caplog.at_level(logging.ERROR, "coord.every"):
-        every(place.client()).run(times(3, fails))
-    runs = every(place.client()).history()
+        every(sandbox.client()).run(times(3, fails))
+    runs = every(sandbox.client()).history()
     assert [(run.outcome, run.error) for run in runs[1:]] == [(RunOutcome.FAILED, "ValueError: no")] * 2
     assert "a run of 'cleanup' failed" in caplog.text
 
 
 def test_a_base_exception_ends_only_one_run() -> None:
     """Regression: `sys.exit()` or an externally cancelled await permanently stopped the job in each leader."""
-    place = Place()
+    sandbox = Sandbox()
     ends: list[BaseException] = []
 
     def leaves() -> None:
@@ -223,7 +223,7 @@ def test_a_base_exception_ends_only_one_run() -> None:
 
     def work() -> None:
         try:
-            every(place.client()).run(times(3, leaves))
+            every(sandbox.client()).run(times(3, leaves))
         except Enough as end:
             ends.append(end)
 
@@ -240,23 +240,23 @@ def test_a_base_exception_ends_only_one_run() -> None:
             raise asyncio.CancelledError
 
         with pytest.raises(Enough):
-            await AsyncEvery(place.client(), 0.01, name="cleanup").run(cancelled)
+            await AsyncEvery(sandbox.client(), 0.01, name="cleanup").run(cancelled)
 
     asyncio.run(main())
-    errors = [run.error for run in every(place.client()).history()]
+    errors = [run.error for run in every(sandbox.client()).history()]
     assert errors[1:3] == ["CancelledError: "] * 2
     assert errors[-2:] == ["SystemExit: 1"] * 2
 
 
 def test_a_clock_that_was_ahead_when_leadership_began(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     ahead = [3e8]
     looks = iter(range(50))
 
     def wall() -> float:
         next(looks)
-        return 1e9 + sum(ahead) + place.clock.now()
+        return 1e9 + sum(ahead) + sandbox.clock.now()
 
     monkeypatch.setattr("coord.recipes.jobs.every.time", SimpleNamespace(time=wall))
     client.while_waiting = [ahead.clear]
@@ -268,12 +268,12 @@ class Deployments:
     """Processes that lead one after another, by a wall clock that shows days and times in January 2027."""
 
     def __init__(self) -> None:
-        self.place = Place()
+        self.sandbox = Sandbox()
         self.wall = 0.0
 
     def start(self, expression: str, at: str) -> JobRunner[Guard]:
         self._set_clock(at)
-        client, options = self.place.client(), JobOptions(b"cleanup", Cron(expression), 10, 10)
+        client, options = self.sandbox.client(), JobOptions(b"cleanup", Cron(expression), 10, 10)
         return JobRunner(client, options, lambda: self.wall, partial(Guard, client, "cleanup"))
 
     def lead(self, runner: JobRunner[Guard], at: str) -> list[str]:
@@ -326,7 +326,7 @@ def test_a_pytz_zone_gives_the_same_times() -> None:
 
 
 def test_aliases_are_accepted_and_other_text_gets_examples() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     assert "'0 0 * * *' in Asia/Tokyo" in repr(Every(client, "@daily", name="x", timezone="Asia/Tokyo"))
     for wrong in ("5 minutes", "@reboot", "* * * * * *"):
         with pytest.raises(UsageError, match=r'300.*"5m".*"\*/5 \* \* \* \*".*"@daily"'):
@@ -334,8 +334,8 @@ def test_aliases_are_accepted_and_other_text_gets_examples() -> None:
 
 
 def test_leads_again_after_a_loss() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     fences: list[int] = []
 
     def work(held: Guard) -> None:
@@ -353,17 +353,17 @@ def test_leads_again_after_a_loss() -> None:
 
 
 def test_a_run_recorded_by_a_clock_ahead_is_not_repeated(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
+    sandbox = Sandbox()
     ahead = int((time.time() + 3600) * 1000)
     first = RUNS + b"%016d" % ahead
     run = b'{"outcome":"done","by":{},"began":0,"tries":1,"fence":1,"place":"1-1"}'
-    place.server.txn(Txn(then=(Put(first, run),)))
-    client = place.client()
+    sandbox.server.txn(Txn(then=(Put(first, run),)))
+    client = sandbox.client()
     calls: list[bool] = []
 
     def reset() -> None:
-        calls.append(bool(place.server.keys(first)))
-        place.server.txn(Txn(then=(Delete(first),)))
+        calls.append(bool(sandbox.server.keys(first)))
+        sandbox.server.txn(Txn(then=(Delete(first),)))
 
     client.while_waiting = [lambda: None, reset]
     with pytest.raises(Enough), caplog.at_level(logging.WARNING, "coord.every"):
@@ -373,24 +373,24 @@ def test_a_run_recorded_by_a_clock_ahead_is_not_repeated(caplog: pytest.LogCaptu
 
 
 def test_no_run_begins_before_a_later_one_that_is_recorded() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     later = RUNS + b"%016d" % int((time.time() + 3600) * 1000)
     until = time.time() + 0.05  # a few periods
     seen: list[int] = []
 
     def look() -> None:
         if time.time() < until:
-            place.clock.move_to(place.clock.now() + 1.0)
+            sandbox.clock.move_to(sandbox.clock.now() + 1.0)
             client.while_waiting.append(look)
             return
-        seen.append(len(place.server.keys(RUNS)))
-        place.server.txn(Txn(then=(Delete(later),)))
+        seen.append(len(sandbox.server.keys(RUNS)))
+        sandbox.server.txn(Txn(then=(Delete(later),)))
 
     def work() -> None:
         if seen:
             raise Enough
-        place.server.txn(
+        sandbox.server.txn(
             Txn(then=(Put(later, b'{"outcome":"done","by":{},"began":0,"tries":1,"fence":1,"place":"1-1"}'),))
         )
         client.while_waiting.append(look)
@@ -401,8 +401,8 @@ def test_no_run_begins_before_a_later_one_that_is_recorded() -> None:
 
 
 def test_as_a_decorator() -> None:
-    place = Place()
-    job = Every(place.client(), "5m", name="cleanup")
+    sandbox = Sandbox()
+    job = Every(sandbox.client(), "5m", name="cleanup")
 
     @job
     def clean_up(days: int = 1) -> int:
@@ -413,13 +413,13 @@ def test_as_a_decorator() -> None:
     assert clean_up.__doc__ == "Deletes what is old."
     assert clean_up.schedule is job
     assert clean_up.history() == []
-    assert place.clients[0].sessions() == []
+    assert sandbox.clients[0].sessions() == []
     assert repr(job) == "<Every 'cleanup' every 300 s>"
 
 
 def test_a_loss_cancels_the_task_which_then_leads_again() -> None:
     async def main() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         ends: list[str] = []
 
         async def work() -> None:

@@ -18,13 +18,13 @@ from coord.ops import Get
 from coord.recipes._blocking.jobs.once import Once
 from coord.recipes.jobs.once import AsyncOnce
 from coord.recipes.jobs.runs import RunOutcome
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 STATE = b"coord/once/migrate/state"
 
 
-def queue_keys(place: Place) -> list[bytes]:
-    return place.server.keys(b"coord/once/migrate/line")
+def queue_keys(sandbox: Sandbox) -> list[bytes]:
+    return sandbox.server.keys(b"coord/once/migrate/line")
 
 
 def fails() -> None:
@@ -32,8 +32,8 @@ def fails() -> None:
 
 
 def test_one_process_runs_it_and_all_get_its_result() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
+    sandbox = Sandbox()
+    first, second = sandbox.client(), sandbox.client()
     assert Once(first, "migrate").status() is None
     assert Once(first, "migrate").run(lambda rows: {"rows": (rows, 2)}, 7) == {"rows": [7, 2]}
     assert Once(second, "migrate").run(fails) == {"rows": [7, 2]}
@@ -41,12 +41,12 @@ def test_one_process_runs_it_and_all_get_its_result() -> None:
     run = Once(second, "migrate").status()
     assert run is not None
     assert (run.outcome, run.attempts, run.error, run.by.pid > 0) == (RunOutcome.DONE, 1, "", True)
-    assert queue_keys(place) == []
+    assert queue_keys(sandbox) == []
 
 
 def test_after_an_exception_the_next_caller_runs_it() -> None:
-    place = Place()
-    once = Once(place.client(), "migrate", max_attempts=2)
+    sandbox = Sandbox()
+    once = Once(sandbox.client(), "migrate", max_attempts=2)
     with pytest.raises(ValueError, match="no"):
         once.run(fails)
     run = once.status()
@@ -57,13 +57,13 @@ def test_after_an_exception_the_next_caller_runs_it() -> None:
     with pytest.raises(OnceFailed, match=r"all 2 attempts.*ValueError: no") as caught:
         once.run(fails)
     assert (caught.value.attempts, caught.value.error, caught.value.retryable) == (2, "ValueError: no", False)
-    assert Once(place.client(), "migrate").run(lambda: 3) == 3
-    assert queue_keys(place) == []
+    assert Once(sandbox.client(), "migrate").run(lambda: 3) == 3
+    assert queue_keys(sandbox) == []
 
 
 def test_an_interrupted_run_counts_as_a_lost_try() -> None:
-    place = Place()
-    once = Once(place.client(), "migrate", max_attempts=1)
+    sandbox = Sandbox()
+    once = Once(sandbox.client(), "migrate", max_attempts=1)
     with pytest.raises(KeyboardInterrupt), once:
         raise KeyboardInterrupt
     run = once.status()
@@ -71,12 +71,12 @@ def test_an_interrupted_run_counts_as_a_lost_try() -> None:
     assert run.outcome is RunOutcome.LOST
     with pytest.raises(OnceFailed, match="its process died"):
         once.run(fails)
-    assert queue_keys(place) == []
+    assert queue_keys(sandbox) == []
 
 
 def test_after_a_reset_it_runs_again() -> None:
-    place = Place()
-    once = Once(place.client(), "migrate")
+    sandbox = Sandbox()
+    once = Once(sandbox.client(), "migrate")
     once.run(lambda: 1)
     once.reset()
     assert once.status() is None
@@ -84,16 +84,16 @@ def test_after_a_reset_it_runs_again() -> None:
     once.reset()
     once.reset()
     with once, pytest.raises(LockTimeout, match="migrate"):
-        Once(place.client(), "migrate").reset(timeout=1)
-    assert queue_keys(place) == []
+        Once(sandbox.client(), "migrate").reset(timeout=1)
+    assert queue_keys(sandbox) == []
 
 
 def test_losing_ownership_raises_lock_lost_at_the_end() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     first = Once(client, "migrate").begin()
-    place.server.revoke(first.lease)
-    assert Once(place.client(), "migrate").run(lambda: "other") == "other"
+    sandbox.server.revoke(first.lease)
+    assert Once(sandbox.client(), "migrate").run(lambda: "other") == "other"
     with pytest.raises(LockLost):
         first.__exit__(None, None, None)
     run = Once(client, "migrate").status()
@@ -103,8 +103,8 @@ def test_losing_ownership_raises_lock_lost_at_the_end() -> None:
 
 @pytest.mark.parametrize("result", [object(), {1, 2}, float("nan"), "x" * 70_000])
 def test_a_result_that_cannot_be_recorded(result: object) -> None:
-    place = Place()
-    once = Once(place.client(), "migrate")
+    sandbox = Sandbox()
+    once = Once(sandbox.client(), "migrate")
     with pytest.raises(UsageError, match="recorded as done"):
         once.run(lambda: result)
     run = once.status()
@@ -114,8 +114,8 @@ def test_a_result_that_cannot_be_recorded(result: object) -> None:
 
 def test_losing_ownership_cancels_the_task() -> None:
     async def main() -> None:
-        place = Place()
-        client = place.client()
+        sandbox = Sandbox()
+        client = sandbox.client()
         ends: list[str] = []
 
         async def work() -> None:
@@ -137,9 +137,9 @@ def test_losing_ownership_cancels_the_task() -> None:
 
 
 def test_a_block_is_entered_only_by_the_owner() -> None:
-    place = Place()
-    waiter = place.client()
-    with Once(place.client(), "migrate") as guard:
+    sandbox = Sandbox()
+    waiter = sandbox.client()
+    with Once(sandbox.client(), "migrate") as guard:
         guard.result = 7
         with pytest.raises(AlreadyRunning), Once(waiter, "migrate", wait=False):
             fails()

@@ -19,7 +19,7 @@ from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
 from coord.recipes.jobs import partitioner
 from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, ShardChange, assign_shards
 from tests.recipes.config.stepped import Client
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 from tests.support.waiting import until
 
 GROUP = b"coord/partitions/orders/"
@@ -56,8 +56,8 @@ def test_shares_are_equal_and_few_shards_move() -> None:
 class Member:
     """A client whose background tasks, which release shards, run when the test calls `release`."""
 
-    def __init__(self, place: Place, number: int) -> None:
-        self.client = Client(place, number)
+    def __init__(self, sandbox: Sandbox, number: int) -> None:
+        self.client = Client(sandbox, number)
 
     def release(self) -> None:
         for program in self.client.programs[1:]:
@@ -65,8 +65,8 @@ class Member:
         del self.client.programs[1:]
 
 
-def opened(place: Place, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:
-    member = Member(place, number)
+def opened(sandbox: Sandbox, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:
+    member = Member(sandbox, number)
     return Partitioner(member.client, "orders", shards, **options).__enter__(), member
 
 
@@ -116,14 +116,14 @@ def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
 
 
 def test_shards_are_released_after_the_grace_period() -> None:
-    place = Place()
-    first, its = opened(place, 1, on_release=lambda shards: None, grace=3)
+    sandbox = Sandbox()
+    first, its = opened(sandbox, 1, on_release=lambda shards: None, grace=3)
     kept = first.owned[3]
-    second, _ = opened(place, 2)
+    second, _ = opened(sandbox, 2)
     catch_up(first)
     kept.check()
     assert 0 < kept.remaining() <= 3
-    place.clock.move_to(place.clock.now() + 3)
+    sandbox.clock.move_to(sandbox.clock.now() + 3)
     with pytest.raises(ShardLost):
         kept.check()
     its.client.keep()
@@ -133,9 +133,9 @@ def test_shards_are_released_after_the_grace_period() -> None:
 
 
 def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    first, its = opened(place, 1, on_release=lambda shards: 1 // 0)
-    second, _ = opened(place, 2)
+    sandbox = Sandbox()
+    first, its = opened(sandbox, 1, on_release=lambda shards: 1 // 0)
+    second, _ = opened(sandbox, 2)
     catch_up(first)
     its.release()
     assert "on_release of 'orders' failed" in caplog.text
@@ -144,10 +144,10 @@ def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixtur
 
 
 def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
-    place = Place()
-    part, _ = opened(place, 1)
+    sandbox = Sandbox()
+    part, _ = opened(sandbox, 1)
     shard = part.owned[1]
-    place.server.txn(Txn(then=(Delete(shard.key),)))
+    sandbox.server.txn(Txn(then=(Delete(shard.key),)))
     changes = catch_up(part)
     assert [(change.gained, change.shard.number) for change in changes] == [(False, 1), (True, 1)]
     with pytest.raises(ShardLost, match="orders/1"):
@@ -157,11 +157,11 @@ def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
 
 
 def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
+    sandbox = Sandbox()
     reported: list[int] = []
-    old = [opened(place, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
-    old += [opened(place, 2), opened(place, 3)]
-    new = [opened(place, 4, shards=6)]
+    old = [opened(sandbox, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
+    old += [opened(sandbox, 2), opened(sandbox, 3)]
+    new = [opened(sandbox, 4, shards=6)]
     parts = [part for part, _ in old + new]
 
     def owned() -> list[int]:
@@ -175,7 +175,7 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     assert caplog.text.count("this one uses 6, and owns none") == 1
     close(parts.pop(2))
     assert owned() == [2, 2, 0], "the old ones go on"
-    new += [opened(place, 5, shards=6), opened(place, 6, shards=6)]
+    new += [opened(sandbox, 5, shards=6), opened(sandbox, 6, shards=6)]
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
     old[0][1].release()
@@ -187,28 +187,28 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
 
 
 def test_foreign_keys_are_ignored() -> None:
-    place = Place()
-    place.server.put(GROUP + b"members/x", b"?")
-    place.server.put(GROUP + b"shards/4/x/1-1", b"y")
-    place.server.put(GROUP + b"shards/4/1", b"y")
-    part, _ = opened(place, 1)
+    sandbox = Sandbox()
+    sandbox.server.put(GROUP + b"members/x", b"?")
+    sandbox.server.put(GROUP + b"shards/4/x/1-1", b"y")
+    sandbox.server.put(GROUP + b"shards/4/1", b"y")
+    part, _ = opened(sandbox, 1)
     assert sorted(part.owned) == [0, 1, 2, 3]
 
 
 def test_changes() -> None:
-    place = Place()
-    part, _ = opened(place, 1, shards=1)
+    sandbox = Sandbox()
+    part, _ = opened(sandbox, 1, shards=1)
     changes = part.changes()
     first = next(changes)
     assert (first.gained, first.shard.number) == (True, 0)
-    place.server.txn(Txn(then=(Delete(first.shard.key),)))
+    sandbox.server.txn(Txn(then=(Delete(first.shard.key),)))
     catch_up(part)
     assert [next(changes).gained, next(changes).gained] == [False, True]
 
 
 def test_requests() -> None:
-    place = Place()
-    _, its = opened(place, 1)
+    sandbox = Sandbox()
+    _, its = opened(sandbox, 1)
     # Two reads and a claim for each shard. The keeper puts the member's key.
     assert len(its.client.requests) == 2 + 4
 
@@ -227,11 +227,11 @@ def plans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[int]) -> None:
-    place = Place()
-    first, _ = opened(place, 1, shards=500)
+    sandbox = Sandbox()
+    first, _ = opened(sandbox, 1, shards=500)
     catch_up(first)
     assert len(plans) <= 2, "it joins, and hears of its own claims"
-    second, _ = opened(place, 2, shards=500)
+    second, _ = opened(sandbox, 2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
     assert (len(first.owned), len(second.owned)) == (250, 250)
@@ -239,16 +239,16 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
 
 
 def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    part, its = opened(place, 1)
+    sandbox = Sandbox()
+    part, its = opened(sandbox, 1)
     catch_up(part)
     taken = part.owned[1]
-    place.server.txn(Txn(then=(Delete(taken.key),)))
+    sandbox.server.txn(Txn(then=(Delete(taken.key),)))
     arrive, news = its.client.hub.arrive, iter(range(100))
 
     def one_more() -> None:
         assert next(news, None) is not None, "it only listens"
-        place.server.put(GROUP + b"members/x", b"?")
+        sandbox.server.put(GROUP + b"members/x", b"?")
         arrive()
 
     monkeypatch.setattr(its.client.hub, "arrive", one_more)
@@ -262,24 +262,24 @@ class Slow(Client):
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         answer = await super()._commit(request, deadline=deadline)
-        self.place.clock.move_to(self.now() + 0.1)
+        self.sandbox.clock.move_to(self.now() + 0.1)
         return answer
 
 
 def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
-    place = Place()
-    began = place.clock.now()
-    part = Partitioner(Slow(place, 1), "orders", 40, timeout=2).__enter__()
-    assert place.clock.now() - began < 2.2
+    sandbox = Sandbox()
+    began = sandbox.clock.now()
+    part = Partitioner(Slow(sandbox, 1), "orders", 40, timeout=2).__enter__()
+    assert sandbox.clock.now() - began < 2.2
     assert 15 <= len(part.owned) <= 20
     catch_up(part)
     assert sorted(part.owned) == list(range(40))
 
 
 def test_long_series_of_claims_are_interrupted() -> None:
-    place = Place()
-    first, _ = opened(place, 1, shards=40)
-    second = Partitioner(Slow(place, 2), "orders", 40).__enter__()
+    sandbox = Sandbox()
+    first, _ = opened(sandbox, 1, shards=40)
+    second = Partitioner(Slow(sandbox, 2), "orders", 40).__enter__()
     close(first)
     following: Any = second._following
     run_blocking(following.follower.next(None))
@@ -289,9 +289,9 @@ def test_long_series_of_claims_are_interrupted() -> None:
 
 
 def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    first, _ = opened(place, 1)
-    second, _ = opened(place, 2)
+    sandbox = Sandbox()
+    first, _ = opened(sandbox, 1)
+    second, _ = opened(sandbox, 2)
     catch_up(first)
     catch_up(second)
     close(first)
@@ -308,7 +308,7 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Place(), 1)
+    client = Client(Sandbox(), 1)
     for shards in (0, True, "4", 100_001):
         with pytest.raises(UsageError):
             Partitioner(client, "orders", shards)  # type: ignore[arg-type]  # that is the point

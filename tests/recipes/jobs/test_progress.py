@@ -28,7 +28,7 @@ from coord.recipes.jobs.progress import (
     update_part,
 )
 from tests.recipes.registry.test_registry import Looped
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 RUNNING, FINISHED, FAILED = PartState.RUNNING, PartState.FINISHED, PartState.FAILED
 VANISHED, MISSED = PartState.VANISHED, PartState.MISSED
@@ -36,13 +36,13 @@ KEYS = ProgressKeys("j")
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def sandbox() -> Sandbox:
+    return Sandbox()
 
 
 @pytest.fixture
-def client(place: Place) -> DirectBackend:
-    return place.client()
+def client(sandbox: Sandbox) -> DirectBackend:
+    return sandbox.client()
 
 
 def part_of(name: str, done: float = 0, total: float | None = 10, since: int = 1) -> ProgressPart:
@@ -126,7 +126,7 @@ def test_invalid_arguments(client: Any) -> None:
 
 
 def test_parts_add_up() -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     first, second, third = part_of("a", 5), part_of("b", 30, 30), part_of("c", 7, None)
     assert mirror.status.state is None
     assert (mirror.status.percent, mirror.status.message, mirror.status.over(1)) == (None, "", False)
@@ -141,7 +141,7 @@ def test_parts_add_up() -> None:
 
 
 def test_states_of_parts_after_their_end() -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     parts = {name: part_of(name, 5) for name in "abc"}
     mirror.replace([live(part) for part in parts.values()], 1)
     mirror.apply([put(end(parts["a"])), gone(parts["a"])], 2)
@@ -157,7 +157,7 @@ def test_states_of_parts_after_their_end() -> None:
 
 
 def test_late_events_do_not_change_an_ended_part() -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     part = part_of("a", 5)
     mirror.replace([live(part)], 1)
     mirror.apply([put(end(part)), gone(part)], 2)
@@ -168,7 +168,7 @@ def test_late_events_do_not_change_an_ended_part() -> None:
 
 
 def test_the_run_that_began_last_is_shown() -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     first, second = part_of("a", 9, since=1), part_of("a", 2, since=7)
     mirror.replace([live(first)], 1)
     mirror.apply([gone(first)], 5)
@@ -176,13 +176,13 @@ def test_the_run_that_began_last_is_shown() -> None:
     for late in ([put(live(first, 9))], [put(end(first, FAILED, 10)), gone(first)]):
         assert mirror.apply(late, 10) == []
     assert mirror.status.done == 2
-    later = StatusMirror(Place().client(), KEYS)
+    later = StatusMirror(Sandbox().client(), KEYS)
     later.replace([end(first, FAILED, 10), live(second, 8)], 10)
     assert later.status.parts == mirror.status.parts, "whoever comes later sees the same"
 
 
 def test_a_part_that_ended_unseen_is_missed() -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     first, second = part_of("a"), part_of("b")
     mirror.replace([live(first), live(second)], 1)
     mirror.replace([end(second)], 9)
@@ -190,7 +190,7 @@ def test_a_part_that_ended_unseen_is_missed() -> None:
 
 
 def test_keys_of_other_programs_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
-    mirror = StatusMirror(Place().client(), KEYS)
+    mirror = StatusMirror(Sandbox().client(), KEYS)
     for _ in range(2):
         mirror.replace([KeyValue(KEYS.start + b"x", b"?")], 1)
     mirror.apply([gone(part_of("nobody"))], 2)
@@ -201,7 +201,7 @@ def test_keys_of_other_programs_are_reported_once(caplog: pytest.LogCaptureFixtu
 # --- blocking classes
 
 
-def test_report_and_finish(place: Place, client: Any) -> None:
+def test_report_and_finish(sandbox: Sandbox, client: Any) -> None:
     job = Progress(client, "j", total=10)
     with job as part:
         assert isinstance(part, Reporter)
@@ -210,7 +210,7 @@ def test_report_and_finish(place: Place, client: Any) -> None:
         assert "7 of 10" in repr(part)
         with pytest.raises(UsageError, match="already"):
             job.__enter__()
-        place.clock.advance(1)
+        sandbox.clock.advance(1)
         client.keep()
         (shown,) = job.status().parts
         assert (shown.done, shown.message, shown.state, job.status().percent) == (7, "row 7", RUNNING, 70.0)
@@ -219,30 +219,30 @@ def test_report_and_finish(place: Place, client: Any) -> None:
     with pytest.raises(ClosedError):
         part.report(1)
     part.finish()
-    assert not place.server.keys(KEYS.live_start)
+    assert not sandbox.server.keys(KEYS.live_start)
 
 
-def test_reports_are_written_at_most_twice_a_second(place: Place, client: Any) -> None:
+def test_reports_are_written_at_most_twice_a_second(sandbox: Sandbox, client: Any) -> None:
     reporter = Progress(client, "j", total=1000).begin()
-    revision = place.server.machine.revision
+    revision = sandbox.server.machine.revision
     for done in range(1000):
         reporter.report(done)
         client.keep()
-        place.clock.advance(0.01)
-    assert place.server.machine.revision - revision == pytest.approx(20, abs=2)
+        sandbox.clock.advance(0.01)
+    assert sandbox.server.machine.revision - revision == pytest.approx(20, abs=2)
     reporter.finish()
     (shown,) = Progress(client, "j").status().parts
     assert (shown.done, shown.state) == (999, FINISHED), "the last report is part of the end"
 
 
-def test_an_end_that_cannot_be_written(place: Place, client: Any) -> None:
+def test_an_end_that_cannot_be_written(sandbox: Sandbox, client: Any) -> None:
     job = Progress(client, "j", total=10)
     client.failures.clear()
     reporter = job.begin()
     client.failures.append(PermissionDenied("no", code=7, text="no"))
     with pytest.raises(PermissionDenied):
         reporter.finish()
-    assert not place.server.keys(KEYS.start), "nothing is left"
+    assert not sandbox.server.keys(KEYS.start), "nothing is left"
     part = job.__enter__()
     client.failures.append(PermissionDenied("no", code=7, text="no"))
     error = ValueError("mine")
@@ -251,22 +251,22 @@ def test_an_end_that_cannot_be_written(place: Place, client: Any) -> None:
     assert "could not be written" in error.__notes__[0]
 
 
-def test_a_part_that_cannot_begin_leaves_no_keys(place: Place, client: Any) -> None:
+def test_a_part_that_cannot_begin_leaves_no_keys(sandbox: Sandbox, client: Any) -> None:
     client.reachable = False
     with pytest.raises(CallTimeout, match="timed out storing"):
         Progress(client, "j", timeout=1).begin()
     client.reachable = True
     client.keep()
-    assert not place.server.keys(KEYS.start)
+    assert not sandbox.server.keys(KEYS.start)
 
 
 def test_parts_that_ended_long_ago_are_deleted_in_batches(
-    place: Place, client: Any, monkeypatch: pytest.MonkeyPatch
+    sandbox: Sandbox, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1e6]
     monkeypatch.setattr("time.time", lambda: now[0])
-    place.server.put(END_TIMES + b"0", b"precious")
-    place.server.put(b"precious", b"x")
+    sandbox.server.put(END_TIMES + b"0", b"precious")
+    sandbox.server.put(b"precious", b"x")
     for _ in range(60):
         with Progress(client, "old"):
             pass
@@ -275,9 +275,9 @@ def test_parts_that_ended_long_ago_are_deleted_in_batches(
     with Progress(client, "j"):
         pass
     assert len(client.requests) == 3, "looks, forgets, ends"
-    left = place.server.range(Get(ProgressKeys("old").start, ProgressKeys("old").end)).items
+    left = sandbox.server.range(Get(ProgressKeys("old").start, ProgressKeys("old").end)).items
     assert len(left) == 60 - 49
-    assert place.server.keys(b"precious"), "nothing but ends is deleted"
+    assert sandbox.server.keys(b"precious"), "nothing but ends is deleted"
 
 
 # --- asyncio classes
@@ -285,7 +285,7 @@ def test_parts_that_ended_long_ago_are_deleted_in_batches(
 
 def test_with_asyncio() -> None:
     async def program() -> None:
-        client = Looped(Place(), 1)
+        client = Looped(Sandbox(), 1)
         job = AsyncProgress(client, "j", total=4)
         assert job.job == "j"
         async with asyncio.timeout(10):

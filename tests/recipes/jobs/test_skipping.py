@@ -10,7 +10,7 @@ import pytest
 
 from coord.recipes._blocking.jobs.once import Once
 from coord.recipes._blocking.jobs.unique import Unique
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 Recipe = Callable[..., Any]
 
@@ -26,50 +26,50 @@ def runs(recipe: Recipe, client: DirectBackend) -> bool:
 
 @pytest.mark.parametrize("ttl", [1, 2, 10, 60])
 def test_a_live_holder_is_confirmed_by_its_next_renewal(recipe: Recipe, ttl: int) -> None:
-    place = Place()
-    with recipe(place.client(), "sync", ttl=ttl):
-        arrived = place.clock.now()
-        assert not runs(recipe, place.client())
-        assert place.clock.now() - arrived <= ttl / 2 + 2.5
+    sandbox = Sandbox()
+    with recipe(sandbox.client(), "sync", ttl=ttl):
+        arrived = sandbox.clock.now()
+        assert not runs(recipe, sandbox.client())
+        assert sandbox.clock.now() - arrived <= ttl / 2 + 2.5
 
 
 def test_a_holder_in_the_same_client_needs_no_proof(recipe: Recipe) -> None:
-    place = Place()
-    client, arrived = place.client(), place.clock.now()
+    sandbox = Sandbox()
+    client, arrived = sandbox.client(), sandbox.clock.now()
     with recipe(client, "sync"):
         assert not runs(recipe, client)
-    assert place.clock.now() == arrived
+    assert sandbox.clock.now() == arrived
 
 
 @pytest.mark.parametrize("ttl", [1, 2, 10, 60])
 def test_the_work_of_a_dead_holder_is_run(recipe: Recipe, ttl: int) -> None:
-    place = Place()
-    dead = place.client()
+    sandbox = Sandbox()
+    dead = sandbox.client()
     holder = recipe(dead, "sync", ttl=ttl)
     holder.__enter__()
     dead.reachable = False
-    assert runs(recipe, place.client())
+    assert runs(recipe, sandbox.client())
 
 
 @pytest.mark.parametrize("error", [None, ValueError("failed")])
 def test_the_work_is_run_unless_the_holder_succeeds(recipe: Recipe, error: Exception | None) -> None:
-    place = Place()
-    holder, caller = recipe(place.client(), "sync"), place.client()
+    sandbox = Sandbox()
+    holder, caller = recipe(sandbox.client(), "sync"), sandbox.client()
     holder.__enter__()
     caller.while_waiting.append(lambda: holder.__exit__(error and type(error), error, None))
     assert runs(recipe, caller) == (error is not None)
 
 
 def test_a_lease_that_a_suspended_server_extends_proves_nothing(recipe: Recipe) -> None:
-    place = Place()
-    dead, caller = place.client(), place.client()
+    sandbox = Sandbox()
+    dead, caller = sandbox.client(), sandbox.client()
     holder = recipe(dead, "sync")
     holder.__enter__()
     lease, dead.reachable = dead.sessions()[0].lease, False
 
     def suspend() -> None:
-        place.clock.move_to(place.clock.now() + 4)
-        place.server.renew(lease)
+        sandbox.clock.move_to(sandbox.clock.now() + 4)
+        sandbox.server.renew(lease)
 
     caller.while_waiting.append(suspend)
     assert runs(recipe, caller)

@@ -10,17 +10,17 @@ import pytest
 from coord.errors import AlreadyDone, AlreadyRunning, CallTimeout, LockLost, LockTimeout, NotOwner, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.jobs.unique import Unique
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 DONE = b"coord/unique/sync/done"
 
 
-def keys(place: Place) -> list[bytes]:
-    return place.server.keys(b"coord/unique/")
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sandbox.server.keys(b"coord/unique/")
 
 
-def end_period(place: Place) -> None:
-    place.server.txn(Txn(then=(Delete(DONE),)))
+def end_period(sandbox: Sandbox) -> None:
+    sandbox.server.txn(Txn(then=(Delete(DONE),)))
 
 
 def fails() -> None:
@@ -28,81 +28,81 @@ def fails() -> None:
 
 
 def test_not_twice_at_the_same_time() -> None:
-    place = Place()
-    mine, other = Unique(place.client(), "sync"), Unique(place.client(), "sync")
+    sandbox = Sandbox()
+    mine, other = Unique(sandbox.client(), "sync"), Unique(sandbox.client(), "sync")
     with mine as held:
         held.put("rows", "7")
         with pytest.raises(AlreadyRunning), other:
             fails()
         assert other.run(fails) is None
         with pytest.raises(AlreadyRunning, match="'sync'"):
-            Unique(place.client(), "sync", on_conflict="raise").run(fails)
-    assert keys(place) == []
+            Unique(sandbox.client(), "sync", on_conflict="raise").run(fails)
+    assert keys(sandbox) == []
     assert other.run(lambda: 2) == 2
     assert repr(mine) == "<Unique 'sync' ttl=10>"
 
 
 def test_once_per_period_counted_from_the_beginning() -> None:
-    place = Place()
-    unique = Unique(place.client(), "sync", expiry="10m", ttl=3600)
-    begin = place.clock.now()
-    unique.run(lambda: place.clock.move_to(begin + 60))
-    assert keys(place) == [DONE]
+    sandbox = Sandbox()
+    unique = Unique(sandbox.client(), "sync", expiry="10m", ttl=3600)
+    begin = sandbox.clock.now()
+    unique.run(lambda: sandbox.clock.move_to(begin + 60))
+    assert keys(sandbox) == [DONE]
     assert unique.run(fails) is None
     with pytest.raises(AlreadyDone, match="in this period") as caught:
-        Unique(place.client(), "sync", on_conflict="raise").run(fails)
+        Unique(sandbox.client(), "sync", on_conflict="raise").run(fails)
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # passed between Celery workers
     with pytest.raises(AlreadyDone), unique:
         fails()
-    place.clock.move_to(begin + 595)
-    place.server.expire()
+    sandbox.clock.move_to(begin + 595)
+    sandbox.server.expire()
     assert unique.run(fails) is None
-    place.clock.move_to(begin + 605)
-    place.server.expire()
+    sandbox.clock.move_to(begin + 605)
+    sandbox.server.expire()
     assert unique.run(lambda: 2) == 2
 
 
 def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
-    place = Place()
-    unique = Unique(place.client(), "sync", expiry=5)
+    sandbox = Sandbox()
+    unique = Unique(sandbox.client(), "sync", expiry=5)
     with unique:
-        place.clock.move_to(place.clock.now() + 6)
-    assert keys(place) == []
+        sandbox.clock.move_to(sandbox.clock.now() + 6)
+    assert keys(sandbox) == []
 
 
 def test_after_an_exception_it_runs_again_immediately() -> None:
-    place = Place()
-    unique = Unique(place.client(), "sync", expiry="10m")
+    sandbox = Sandbox()
+    unique = Unique(sandbox.client(), "sync", expiry="10m")
     with pytest.raises(ValueError, match="no"):
         unique.run(fails)
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert unique.run(lambda: 1) == 1
 
 
 def test_waiting_for_the_other_run_and_for_the_period() -> None:
-    place = Place()
-    runner, waiter = place.client(), place.client()
+    sandbox = Sandbox()
+    runner, waiter = sandbox.client(), sandbox.client()
     waiting = Unique(waiter, "sync", on_conflict="wait")
     first = Unique(runner, "sync", expiry="1h")
     first.__enter__()
     with pytest.raises(LockTimeout):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
     waiter.while_waiting.append(lambda: first.__exit__(None, None, None))
-    waiter.while_waiting.append(lambda: end_period(place))
-    assert waiting.run(lambda: len(keys(place))) == 1
+    waiter.while_waiting.append(lambda: end_period(sandbox))
+    assert waiting.run(lambda: len(keys(sandbox))) == 1
     assert not waiter.while_waiting
-    assert keys(place) == []
+    assert keys(sandbox) == []
     first.run(lambda: None)
     with pytest.raises(LockTimeout, match="not acquired in time"):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
-    assert keys(place) == [DONE]
+    assert keys(sandbox) == [DONE]
 
 
 def test_the_name_refers_to_arguments() -> None:
-    place = Place()
+    sandbox = Sandbox()
     calls: list[int] = []
 
-    @Unique(place.client(), "sync-{user}", expiry="10m")
+    @Unique(sandbox.client(), "sync-{user}", expiry="10m")
     def sync(user: int) -> int:
         """Synchronizes."""
         calls.append(user)
@@ -114,28 +114,28 @@ def test_the_name_refers_to_arguments() -> None:
 
 
 def test_a_lost_run_is_reported_and_does_not_count() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     unique = Unique(client, "sync", expiry="10m")
 
     def work() -> None:
-        place.server.revoke(client.sessions()[0].lease)
-        assert Unique(place.client(), "sync").run(lambda: 1) == 1
+        sandbox.server.revoke(client.sessions()[0].lease)
+        assert Unique(sandbox.client(), "sync").run(lambda: 1) == 1
 
     with pytest.raises(LockLost):
         unique.run(work)
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_without_a_response_it_is_not_skipped() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     client.failures = [CallTimeout("late", endpoint="a:1")] * 200
     with pytest.raises(CallTimeout, match="late"):
         Unique(client, "sync").run(fails)
 
 
 def test_wrong_arguments() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     for expiry in (0, -1, "soon", 1e12, True):
         with pytest.raises(UsageError, match="expiry"):
             Unique(client, "sync", expiry=expiry)

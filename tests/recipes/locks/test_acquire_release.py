@@ -20,7 +20,7 @@ from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes.locks.lock import AsyncLock
 from tests.support.any_client import any_client
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 from tests.support.waiting import in_thread
 
 KINDS: dict[str, Callable[..., Any]] = {
@@ -34,14 +34,14 @@ KINDS: dict[str, Callable[..., Any]] = {
 
 
 class RecipeClient(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
-    def __init__(self, place: Place) -> None:
-        super().__init__(place, 1)
-        place.clients.append(self)
+    def __init__(self, sandbox: Sandbox) -> None:
+        super().__init__(sandbox, 1)
+        sandbox.clients.append(self)
 
 
-def places(place: Place) -> int:
+def places(sandbox: Sandbox) -> int:
     """Return the number of holder and waiter keys."""
-    return sum(bool(item.lease) for item in place.server.range(Get(b"\0", b"\0")).items)
+    return sum(bool(item.lease) for item in sandbox.server.range(Get(b"\0", b"\0")).items)
 
 
 @pytest.mark.parametrize("api", ["blocking", "asyncio"])
@@ -87,7 +87,7 @@ def test_locks_are_decorators() -> None:
 
 
 def test_a_release_after_a_failed_acquire_does_not_release_the_lock_of_another_thread() -> None:
-    lock = Lock(Place().client(), "stock")
+    lock = Lock(Sandbox().client(), "stock")
     held = lock.acquire()
 
     def mistaken() -> None:
@@ -102,7 +102,7 @@ def test_a_release_after_a_failed_acquire_does_not_release_the_lock_of_another_t
 
 
 def test_the_guard_may_be_released_from_another_thread() -> None:
-    lock = Lock(Place().client(), "stock")
+    lock = Lock(Sandbox().client(), "stock")
     held = lock.acquire()
     assert in_thread(held.release)() is True
     with pytest.raises(NotOwner):
@@ -111,13 +111,13 @@ def test_the_guard_may_be_released_from_another_thread() -> None:
 
 def test_what_an_ended_thread_or_task_acquired_can_be_released_by_others() -> None:
     """Test fixtures acquire and release in separate tasks."""
-    place = Place()
-    lock = Lock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = Lock(sandbox.client(), "stock")
     in_thread(lock.acquire)()
     assert lock.release() is True
 
     async def main() -> None:
-        one, other = AsyncLock(place.client(), "one"), AsyncLock(place.client(), "other")
+        one, other = AsyncLock(sandbox.client(), "one"), AsyncLock(sandbox.client(), "other")
         await asyncio.gather(one.acquire(), other.acquire())
         assert await one.release() is True
         assert await other.release() is True
@@ -126,7 +126,7 @@ def test_what_an_ended_thread_or_task_acquired_can_be_released_by_others() -> No
 
 
 def test_a_block_may_be_left_in_another_thread_and_releases_its_own_guard() -> None:
-    pool = Semaphore(Place().client(), "pool", 5)
+    pool = Semaphore(Sandbox().client(), "pool", 5)
     with ThreadPoolExecutor(1) as other:
         held = other.submit(pool.__enter__).result()
         pool.__exit__(None, None, None)
@@ -140,21 +140,21 @@ def test_a_block_may_be_left_in_another_thread_and_releases_its_own_guard() -> N
 
 
 def test_a_block_may_release_its_lock_for_a_while() -> None:
-    place = Place()
-    lock = Lock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = Lock(sandbox.client(), "stock")
     with lock:
         lock.release()
-        assert not places(place)
+        assert not places(sandbox)
         lock.acquire()
-    assert not places(place)
+    assert not places(sandbox)
 
     async def main() -> None:
-        lock = AsyncLock(place.client(), "stock")
+        lock = AsyncLock(sandbox.client(), "stock")
         async with lock:
             await lock.release()
-            assert not places(place)
+            assert not places(sandbox)
             await lock.acquire()
-        assert not places(place)
+        assert not places(sandbox)
 
     asyncio.run(main())
 
@@ -214,14 +214,14 @@ def test_the_task_that_calls_acquire_is_the_holder_even_if_another_task_runs_it(
 
 def test_a_release_that_is_not_awaited_changes_nothing() -> None:
     async def main() -> None:
-        place = Place()
-        lock = AsyncLock(place.client(), "stock")
+        sandbox = Sandbox()
+        lock = AsyncLock(sandbox.client(), "stock")
         held = await lock.acquire()
         lock.release().close()
         await asyncio.sleep(0)
         assert held.state is LeaseState.HELD
         assert await asyncio.shield(lock.release()), "it runs in another task, on behalf of this one"
-        assert not places(place)
+        assert not places(sandbox)
 
     asyncio.run(main())
 
@@ -240,21 +240,21 @@ def test_a_release_that_is_not_awaited_changes_nothing() -> None:
 def test_waiting_for_ones_own_lock_logs_a_warning_and_continues(
     held: str, wanted: str, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = Place()
-    client = RecipeClient(place)
+    sandbox = Sandbox()
+    client = RecipeClient(sandbox)
     KINDS[held](client).acquire()
     if not warns:
         in_thread(KINDS[wanted](client).acquire)()
     assert KINDS[wanted](client).acquire(timeout=2) is False
     assert not caplog.messages
-    before = place.clock.now()
+    before = sandbox.clock.now()
     assert KINDS[wanted](client).acquire(timeout=4) is False
-    assert place.clock.now() - before == pytest.approx(4)
+    assert sandbox.clock.now() - before == pytest.approx(4)
     assert ["waiting for 'stock', which it already holds" in each for each in caplog.messages] == [True] * warns
 
 
 def test_a_guard_that_was_passed_on_may_end_the_wait_for_ones_own_lock(caplog: pytest.LogCaptureFixture) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = Lock(client, "stock")
     client.while_waiting.append(lock.acquire().release)
     assert lock.acquire()

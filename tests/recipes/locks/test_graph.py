@@ -10,14 +10,14 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
 from coord.ops import Put, Txn
-from coord.recipes._base.keys import permits_of, place_in, readers_of, writers_of
+from coord.recipes._base.keys import permits_of, readers_of, wait_queue_of, writers_of
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.graph import LockGraph, LockState, read_graph, who
 from coord.recipes.locks.permits import Demand
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 def items(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
@@ -72,7 +72,7 @@ def circles(*locks: LockState) -> list[str]:
     ],
 )
 def test_keys_that_only_resemble_contenders(key: bytes, lease: int) -> None:
-    assert place_in(KeyValue(key, lease=lease)) is None
+    assert wait_queue_of(KeyValue(key, lease=lease)) is None
 
 
 def test_who_waits_for_whom() -> None:
@@ -111,11 +111,11 @@ def test_str_of_a_wait() -> None:
 
 
 def test_it_is_read_at_one_revision() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     with Lock(client, "shop/a"), RWLock(client, "shop/b").read(), Semaphore(client, "shop/c", 2), Lock(client, "other"):
-        place.server.txn(Txn(then=(Put(b"shop/12"), Put(b"shop/a/config"))))
-        place.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
+        sandbox.server.txn(Txn(then=(Put(b"shop/12"), Put(b"shop/a/config"))))
+        sandbox.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
         client.requests.clear()
         graph = Reader(client).lock_graph("shop/")
         assert [(each.name, each.kind, each.permits) for each in graph.locks] == [
@@ -124,7 +124,7 @@ def test_it_is_read_at_one_revision() -> None:
             ("shop/c", "semaphore", 2),
         ]
         assert all(len(each.holders) == 1 for each in graph.locks)
-        assert graph.revision == place.server.machine.revision
+        assert graph.revision == sandbox.server.machine.revision
         assert len(client.requests) == 4  # three ranges, and their queue entries
         assert {each.name for each in Reader(client).lock_graph("").locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
@@ -141,10 +141,10 @@ class Reader:
 
 
 def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
-    place = Place()
-    client = place.client()
-    place.server.grant(0x1F, 60)
-    place.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
+    sandbox = Sandbox()
+    client = sandbox.client()
+    sandbox.server.grant(0x1F, 60)
+    sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
     (state,) = Reader(client).lock_graph("shop").locks
     assert who(state.contenders[0]) == "lease 1f"
 
@@ -152,42 +152,42 @@ def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
 def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 3)
     monkeypatch.setattr("coord.recipes._base.retry.READ_BATCH", 2)
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = [Lock(client, f"shop/{number}").acquire() for number in range(5)]
     for number in range(7):
-        place.server.put(b"shop/x%d" % number, b"")
+        sandbox.server.put(b"shop/x%d" % number, b"")
     assert len(Reader(client).lock_graph("shop/").locks) == len(held)
 
 
 def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 1)
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = Lock(client, "shop/a").acquire()
-    place.server.put(b"shop/b", b"")
+    sandbox.server.put(b"shop/b", b"")
     plain = client.range
 
     async def compacted(request: object, **rest: object) -> object:
         client.range = plain  # type: ignore[method-assign]  # the first read only
         answer = await plain(request, **rest)  # type: ignore[arg-type]  # as it came
-        place.server.put(b"x", b"")
-        place.server.compact()
+        sandbox.server.put(b"x", b"")
+        sandbox.server.compact()
         return answer
 
     client.range = compacted  # type: ignore[method-assign,assignment]  # the network between
     graph = Reader(client).lock_graph("shop/")
     assert graph.locks[0].contenders[0].key == held.key
-    assert graph.revision == place.server.machine.revision
+    assert graph.revision == sandbox.server.machine.revision
 
 
 @pytest.mark.parametrize("stored", [b"many", b'{"limit":1,"permits":7}'])
 def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     pool = Semaphore(client, "pool", 2)
     with pool as held:
-        place.server.txn(Txn(then=(Put(held.key, stored, held.lease),)))
+        sandbox.server.txn(Txn(then=(Put(held.key, stored, held.lease),)))
         graph = run_blocking(read_graph(client, "pool", None))
         assert graph.waits() == []
         assert [each.holds for each in pool.contenders()] == [True]

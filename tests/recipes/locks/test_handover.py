@@ -12,11 +12,11 @@ from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.graph import read_graph
 from tests.recipes.faults import lose_responses
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 def test_only_the_first_adoption_succeeds_and_the_earlier_holder_has_no_say() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = Lock(client, "docs/ü 1", label="task 7")
     with lock as first:
         late_write = first.txn().put("text", "old").op
@@ -27,7 +27,7 @@ def test_only_the_first_adoption_succeeds_and_the_earlier_holder_has_no_say() ->
     with Adoption(client, token) as second:
         assert (second.key, second.fence, second.lease) == (first.key, first.fence, first.lease)
         assert [each.holders[0].owner.label for each in run_blocking(read_graph(client, "", None)).locks] == ["task 7"]
-        assert not client.place.server.txn(late_write)
+        assert not client.sandbox.server.txn(late_write)
         with pytest.raises(LockLost, match="already been adopted"):
             Adoption(client, token).acquire()
         second.put("text", "new")
@@ -38,15 +38,15 @@ def test_only_the_first_adoption_succeeds_and_the_earlier_holder_has_no_say() ->
 
 
 def test_a_lock_that_nobody_adopts_expires() -> None:
-    place = Place()
-    client, other = place.client(), place.client()
+    sandbox = Sandbox()
+    client, other = sandbox.client(), sandbox.client()
     token = Lock(client, "stock").acquire().detach(ttl=60)
     client.lose()
-    place.clock.advance(59)
-    place.server.expire()
+    sandbox.clock.advance(59)
+    sandbox.server.expire()
     assert Lock(other, "stock").locked()
-    place.clock.advance(2)
-    place.server.expire()
+    sandbox.clock.advance(2)
+    sandbox.server.expire()
     with pytest.raises(LockLost, match="expired"):
         Adoption(other, token).acquire()
     assert not Lock(other, "stock").locked()
@@ -54,7 +54,7 @@ def test_a_lock_that_nobody_adopts_expires() -> None:
 
 @pytest.mark.parametrize("applied", [True, False])
 def test_a_lost_response_is_recovered(applied: bool) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     held = Lock(client, "stock").acquire()
     lose_responses(client, applied)
     token = held.detach(ttl=60)
@@ -63,8 +63,8 @@ def test_a_lost_response_is_recovered(applied: bool) -> None:
 
 
 def test_an_adoption_that_is_overtaken_after_its_read_fails() -> None:
-    place = Place()
-    slow, fast = place.client(), place.client()
+    sandbox = Sandbox()
+    slow, fast = sandbox.client(), sandbox.client()
     token = Lock(fast, "stock").acquire().detach(ttl=60)
     winner = Adoption(fast, token)
     lose_responses(slow, False, then=winner.acquire)
@@ -74,22 +74,22 @@ def test_an_adoption_that_is_overtaken_after_its_read_fails() -> None:
 
 
 def test_an_unknown_outcome_frees_the_lock() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     held = Lock(client, "stock").acquire()
     lose_responses(client, *[False] * 100)
     with pytest.raises(OutcomeUnknown):
         held.detach(ttl=60, timeout=1)
-    assert client.place.server.keys(b"") == []
+    assert client.sandbox.server.keys(b"") == []
 
 
 def test_a_marked_key_without_a_lease_blocks_nobody() -> None:
-    client = Place().client()
-    client.place.server.txn(Txn(then=(Put(b"users/12", b'{"handover":"tomorrow"}'),)))
+    client = Sandbox().client()
+    client.sandbox.server.txn(Txn(then=(Put(b"users/12", b'{"handover":"tomorrow"}'),)))
     assert Lock(client, "users", timeout=0).acquire().release()
 
 
 def test_mistakes_are_refused() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     with RWLock(client, "stock").write() as held, pytest.raises(UsageError, match="plain lock"):
         held.detach(ttl=60)
     with pytest.raises(UsageError, match="token"):

@@ -21,18 +21,18 @@ from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, U
 from coord.ops import Get, Put, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rlock import RLock
-from tests.support.direct_backend import Place, Stuck
+from tests.support.direct_backend import Sandbox, Stuck
 
 
-def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
-    return sorted(place.server.keys(name + b"/"))
+def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
+    return sorted(sandbox.server.keys(name + b"/"))
 
 
 # --- taking and giving back
 
 
 def test_uncontended_it_takes_two_requests() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = Lock(client, "stock")
     lock.acquire().release()
     client.requests.clear()
@@ -43,17 +43,17 @@ def test_uncontended_it_takes_two_requests() -> None:
 @pytest.mark.parametrize("kind", [Lock, RLock])
 def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition(kind: Any) -> None:
     """Keys are reused, so a delayed write can find the key of the next owner."""
-    client = Place().client()
+    client = Sandbox().client()
     with kind(client, "stock") as first:
         delayed = first.txn().put("count", "stale").op
     with kind(client, "stock") as second:
         assert second.key == first.key
-        assert not client.place.server.txn(delayed).succeeded
+        assert not client.sandbox.server.txn(delayed).succeeded
 
 
 def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller was paused between getting the lease and using it."""
-    client = Place().client()
+    client = Sandbox().client()
     ticket = client.ticket
 
     def paused(session: Any, *args: Any, **kwargs: Any) -> Any:
@@ -66,14 +66,14 @@ def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.Monk
 
 
 def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    held, waiter = Lock(place.client(), "stock").acquire(), place.client()
+    sandbox = Sandbox()
+    held, waiter = Lock(sandbox.client(), "stock").acquire(), sandbox.client()
     commit = waiter._commit
 
     async def delayed_response(request: Any, *, deadline: float | None) -> Any:
         monkeypatch.undo()
         result = await commit(request, deadline=deadline)
-        place.clock.advance(60)
+        sandbox.clock.advance(60)
         return result
 
     def release() -> None:
@@ -81,14 +81,14 @@ def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(mon
         monkeypatch.setattr(waiter, "_commit", delayed_response)
 
     waiter.while_waiting.append(release)
-    began, guard = place.clock.now(), Lock(waiter, "stock").acquire()
-    assert place.clock.now() >= began + 60
+    began, guard = sandbox.clock.now(), Lock(waiter, "stock").acquire()
+    assert sandbox.clock.now() >= began + 60
     assert guard.state is LeaseState.HELD
 
 
 def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
-    place = Place()
-    held, waiter = Lock(place.client(), "stock").acquire(), place.client()
+    sandbox = Sandbox()
+    held, waiter = Lock(sandbox.client(), "stock").acquire(), sandbox.client()
     Lock(waiter, "other").acquire().release()
     waiter.requests.clear()
     waiter.while_waiting.append(held.release)
@@ -97,7 +97,7 @@ def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
 
 
 def test_it_is_not_reentrant() -> None:
-    lock = Lock(Place().client(), "stock")
+    lock = Lock(Sandbox().client(), "stock")
     with lock:
         assert lock.acquire(blocking=False) is False
         with pytest.raises(Stuck):
@@ -105,36 +105,36 @@ def test_it_is_not_reentrant() -> None:
 
 
 def test_release_twice_raises() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = Lock(client, "stock").acquire()
     assert held.release() is True
     other = Lock(client, "stock").acquire()
     with pytest.raises(NotOwner):
         held.release()
-    assert keys(place) == [other.key]
+    assert keys(sandbox) == [other.key]
     assert other.state is LeaseState.HELD
 
 
 def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = Lock(client, "stock").acquire()
     client.failures.append(Unavailable("down"))
     held.release()
-    assert keys(place) == [held.key]
-    place.clock.advance(1.01)  # the caller's own timeout has expired
+    assert keys(sandbox) == [held.key]
+    sandbox.clock.advance(1.01)  # the caller's own timeout has expired
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     key = Lock(client, "stock").acquire().key
     gc.collect()
     client.keep()
-    assert keys(place) == [key]
+    assert keys(sandbox) == [key]
     with pytest.raises(NotOwner, match="held by this process through a different object"):
         Lock(client, "stock").release()
     with pytest.raises(NotOwner, match="not held by this caller"):
@@ -159,21 +159,21 @@ def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_s
 
 
 def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     with pytest.warns(RuntimeWarning, match="Lock 'stock' is released, because .* was abandoned"):
         Lock(client, "stock").__enter__()
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         guard = weakref.ref(Lock(client, "stock", max_hold=1).acquire())
-        place.clock.advance(2)
+        sandbox.clock.advance(2)
         client.keep()
         gc.collect()
     assert (guard(), caught) == (None, [])
@@ -182,8 +182,8 @@ def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None
 def test_a_released_guard_is_collected_without_a_warning() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        Lock(Place().client(), "stock").acquire().release()
-        lock = Lock(Place().client(), "stock")
+        Lock(Sandbox().client(), "stock").acquire().release()
+        lock = Lock(Sandbox().client(), "stock")
         lock.acquire()
         lock.release()
         del lock
@@ -191,7 +191,7 @@ def test_a_released_guard_is_collected_without_a_warning() -> None:
 
 
 def test_a_write_that_does_not_wait_has_a_moment() -> None:
-    held = Lock(Place().client(), "stock").acquire()
+    held = Lock(Sandbox().client(), "stock").acquire()
     assert held.put("k", "v", timeout=0).succeeded
     assert held.put("k", "v", timeout=timedelta(0)).succeeded
 
@@ -200,38 +200,38 @@ def test_a_write_that_does_not_wait_has_a_moment() -> None:
 
 
 def test_a_timeout_leaves_no_key() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
+    sandbox = Sandbox()
+    first, second = sandbox.client(), sandbox.client()
     held = Lock(first, "stock").acquire()
-    before = place.clock.now()
+    before = sandbox.clock.now()
     with pytest.raises(LockTimeout) as caught:
         Lock(second, "stock", timeout=3).acquire()
-    assert place.clock.now() == pytest.approx(before + 3)
-    assert keys(place) == [held.key]
+    assert sandbox.clock.now() == pytest.approx(before + 3)
+    assert keys(sandbox) == [held.key]
     assert caught.value.name == "stock"
     assert isinstance(caught.value, TimeoutError)
 
 
 def test_without_a_timeout_it_waits_forever() -> None:
-    place = Place()
-    _held = Lock(place.client(), "stock").acquire()
-    lock = Lock(place.client(), "stock", timeout=3)
+    sandbox = Sandbox()
+    _held = Lock(sandbox.client(), "stock").acquire()
+    lock = Lock(sandbox.client(), "stock", timeout=3)
     with pytest.raises(Stuck):
         lock.acquire(timeout=None)
     with pytest.raises(Stuck):
-        Lock(place.client(), "stock").acquire()
+        Lock(sandbox.client(), "stock").acquire()
 
 
 def test_a_refusal_is_raised_and_leaves_nothing() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = Lock(client, "stock")
     lock.acquire().release()
     client.failures.append(PermissionDenied("no", code=7, text="no"))
     with pytest.raises(PermissionDenied):
         lock.acquire()
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert not client.keeper.tickets
 
 
@@ -242,19 +242,19 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     "key", [b"stock/config", b"stock/a/694d7a1f72b64ed0", b"stock/", b"stock/UPPER", b"stock/1-2-3", b"stock/12"]
 )
 def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    place.server.txn(Txn(then=(Put(key),)))
-    client = place.client()
+    sandbox = Sandbox()
+    sandbox.server.txn(Txn(then=(Put(key),)))
+    client = sandbox.client()
     with caplog.at_level(logging.WARNING, logger="coord.lock"), Lock(client, "stock") as held:
         assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
     assert not caplog.records, "keys below a lock's name are what users do"
 
 
 def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    place.server.txn(Txn(then=(Put(b"stock/config"),)))
-    second = place.client()
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
+    sandbox.server.txn(Txn(then=(Put(b"stock/config"),)))
+    second = sandbox.client()
     assert Lock(second, "stock").acquire(blocking=False) is False
     second.while_waiting.append(lambda: held.release())
     assert Lock(second, "stock").acquire().state is LeaseState.HELD
@@ -264,8 +264,8 @@ def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> No
 
 
 def test_contenders_stand_in_order_and_say_who_they_are() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
+    sandbox = Sandbox()
+    first, second = sandbox.client(), sandbox.client()
     lock = Lock(first, "stock")
     held = lock.acquire()
     seen: list[Any] = []
@@ -284,9 +284,9 @@ def test_contenders_stand_in_order_and_say_who_they_are() -> None:
 
 
 def test_the_stored_owner_is_json() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    stored = place.server.range(Get(held.key)).items[0].value
+    sandbox = Sandbox()
+    held = Lock(sandbox.client(), "stock").acquire()
+    stored = sandbox.server.range(Get(held.key)).items[0].value
     assert set(json.loads(stored)) == {"host", "pid", "task", "since", "client"}
 
 
@@ -298,7 +298,7 @@ REFUSED = "cannot connect: Connection refused (a:1)"
 
 def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a mistyped address was reported as a held lock."""
-    client = Place().client()
+    client = Sandbox().client()
 
     def refuse(_duty: object) -> None:
         raise Unavailable(REFUSED)
@@ -311,8 +311,8 @@ def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("timeout", [0, 2])
 def test_the_holder_is_named(timeout: float) -> None:
-    place = Place()
-    holder, waiter = place.client(), place.client()
+    sandbox = Sandbox()
+    holder, waiter = sandbox.client(), sandbox.client()
     with Lock(holder, "stock"), pytest.raises(LockTimeout) as caught:
         Lock(waiter, "stock", timeout=timeout).acquire()
     late = caught.value
@@ -326,29 +326,29 @@ def test_the_holder_is_named(timeout: float) -> None:
 
 @pytest.mark.parametrize("value", [b"", b"12", b'{"host": "a", "since": 1e300}'])
 def test_a_holder_that_says_nothing_useful_is_not_named(value: bytes) -> None:
-    place = Place()
-    place.server.grant(0x1234, 10)
-    place.server.txn(Txn(then=(Put(b"stock/1234", value, lease=0x1234),)))
+    sandbox = Sandbox()
+    sandbox.server.grant(0x1234, 10)
+    sandbox.server.txn(Txn(then=(Put(b"stock/1234", value, lease=0x1234),)))
     with pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$") as caught:
-        Lock(place.client(), "stock", timeout=0).acquire()
+        Lock(sandbox.client(), "stock", timeout=0).acquire()
     assert not caught.value.holder
 
 
 def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    waiter = place.client()
+    sandbox = Sandbox()
+    waiter = sandbox.client()
 
     async def fail(_request: object, *, deadline: float | None) -> Any:
         raise PermissionDenied("no")
 
     monkeypatch.setattr(waiter, "range", fail)
-    with Lock(place.client(), "stock"), pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$"):
+    with Lock(sandbox.client(), "stock"), pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$"):
         Lock(waiter, "stock", timeout=1).acquire()
 
 
 @pytest.mark.parametrize(("failures", "error"), [(11, LockTimeout), (100, CallTimeout)])
 def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     client.failures = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
     with pytest.raises(error):
         Lock(client, "stock", timeout=1.05).acquire()

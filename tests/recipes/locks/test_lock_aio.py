@@ -14,7 +14,7 @@ from coord.errors import LockLost, LockTimeout
 from coord.ops import Delete, Txn
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes.locks.lock import AsyncLock
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 def run(program: Coroutine[Any, Any, Any]) -> Any:
@@ -25,8 +25,8 @@ def run(program: Coroutine[Any, Any, Any]) -> Any:
     return asyncio.run(bounded())
 
 
-def keys(place: Place) -> list[bytes]:
-    return sorted(place.server.keys(b"stock/"))
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sorted(sandbox.server.keys(b"stock/"))
 
 
 def lose_from_a_thread(client: DirectBackend) -> None:
@@ -36,12 +36,12 @@ def lose_from_a_thread(client: DirectBackend) -> None:
     thread.join()
 
 
-def take_away(place: Place, held: AsyncGuard, by: str) -> None:
+def take_away(sandbox: Sandbox, held: AsyncGuard, by: str) -> None:
     """Act as another client would, without this client's knowledge."""
     if by == "revoke":
-        place.server.revoke(held.lease)
+        sandbox.server.revoke(held.lease)
     else:
-        place.server.txn(Txn(then=(Delete(held.key),)))
+        sandbox.server.txn(Txn(then=(Delete(held.key),)))
 
 
 async def turns(count: int = 5) -> None:
@@ -53,7 +53,7 @@ async def turns(count: int = 5) -> None:
 def test_a_loss_cancels_the_block_and_becomes_lock_lost() -> None:
     async def program() -> None:
         with pytest.raises(LockLost) as caught:
-            await _hold(Place().client())
+            await _hold(Sandbox().client())
         assert caught.value.cause == "unreachable"
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         task = asyncio.current_task()
@@ -66,8 +66,8 @@ def test_a_loss_cancels_the_block_and_becomes_lock_lost() -> None:
 
 def test_a_cancellation_of_another_task_passes() -> None:
     async def program() -> None:
-        place = Place()
-        client = place.client()
+        sandbox = Sandbox()
+        client = sandbox.client()
         entered = asyncio.Event()
 
         async def body() -> None:
@@ -81,7 +81,7 @@ def test_a_cancellation_of_another_task_passes() -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
         assert task.cancelled()
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())
 
@@ -89,7 +89,7 @@ def test_a_cancellation_of_another_task_passes() -> None:
 @pytest.mark.parametrize("loss_first", [True, False])
 def test_both_cancellations_together_are_a_cancellation(loss_first: bool) -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         entered = asyncio.Event()
 
         async def body() -> None:
@@ -114,12 +114,12 @@ def test_both_cancellations_together_are_a_cancellation(loss_first: bool) -> Non
 
 def test_a_timeout_around_the_block_stays_a_timeout() -> None:
     async def program() -> None:
-        place = Place()
+        sandbox = Sandbox()
         with pytest.raises(TimeoutError) as caught:
-            async with asyncio.timeout(0.01), AsyncLock(place.client(), "stock"):
+            async with asyncio.timeout(0.01), AsyncLock(sandbox.client(), "stock"):
                 await asyncio.sleep(3600)
         assert not isinstance(caught.value, LockTimeout)
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     run(program())
 
@@ -133,7 +133,7 @@ async def _hold(client: DirectBackend) -> None:
 
 def test_a_block_that_swallows_the_cancellation_raises_all_the_same() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
 
         async def swallow() -> None:
             async with AsyncLock(client, "stock"):
@@ -154,7 +154,7 @@ def test_a_block_that_swallows_the_cancellation_raises_all_the_same() -> None:
 
 def test_an_error_of_the_block_is_not_hidden() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
 
         async def fail() -> None:
             async with AsyncLock(client, "stock"):
@@ -175,7 +175,7 @@ def test_an_error_of_the_block_is_not_hidden() -> None:
 
 def test_a_loss_noticed_at_the_end_of_the_block_raises() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         with pytest.raises(LockLost):
             async with AsyncLock(client, "stock"):
                 lose_from_a_thread(client)  # the loop has not run since
@@ -190,7 +190,7 @@ def test_a_loss_noticed_at_the_end_of_the_block_raises() -> None:
 
 def test_a_loss_after_the_block_cancels_nobody() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         async with AsyncLock(client, "stock"):
             pass
         lose_from_a_thread(client)
@@ -201,7 +201,7 @@ def test_a_loss_after_the_block_cancels_nobody() -> None:
 
 def test_acquire_without_a_block_cancels_nobody() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         held = await AsyncLock(client, "stock").acquire()
         waiting = asyncio.create_task(held.lost.wait())
         await turns()
@@ -218,7 +218,7 @@ def test_acquire_without_a_block_cancels_nobody() -> None:
 
 def test_waiting_for_a_loss_is_bounded() -> None:
     async def program() -> None:
-        held = await AsyncLock(Place().client(), "stock").acquire()
+        held = await AsyncLock(Sandbox().client(), "stock").acquire()
         assert await held.lost.wait(0.01) is False
         assert await held.lost.wait(0) is False
 
@@ -227,11 +227,11 @@ def test_waiting_for_a_loss_is_bounded() -> None:
 
 def test_a_write_that_finds_the_key_gone_ends_the_block() -> None:
     async def program() -> None:
-        place = Place()
+        sandbox = Sandbox()
 
         async def body() -> None:
-            async with AsyncLock(place.client(), "stock") as held:
-                place.server.revoke(held.lease)
+            async with AsyncLock(sandbox.client(), "stock") as held:
+                sandbox.server.revoke(held.lease)
                 await held.put("k", "v")
 
         with pytest.raises(LockLost) as caught:
@@ -247,7 +247,7 @@ def test_a_write_that_finds_the_key_gone_ends_the_block() -> None:
 
 def test_on_lost_is_called_on_the_loop_and_may_be_a_coroutine() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         seen: list[Any] = []
         reported = asyncio.Event()
 
@@ -268,7 +268,7 @@ def test_on_lost_is_called_on_the_loop_and_may_be_a_coroutine() -> None:
 
 def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         failures: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _loop, context: failures.append(context["exception"]))
 
@@ -290,12 +290,12 @@ def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
 @pytest.mark.parametrize("by", ["revoke", "delete"])
 def test_a_loss_that_nobody_noticed_is_reported_when_the_block_is_left(by: str) -> None:
     async def program() -> None:
-        place = Place()
-        lock = AsyncLock(place.client(), "stock")
+        sandbox = Sandbox()
+        lock = AsyncLock(sandbox.client(), "stock")
 
         async def body() -> None:
             async with lock as held:
-                take_away(place, held, by)
+                take_away(sandbox, held, by)
 
         with pytest.raises(LockLost) as caught:
             await body()
@@ -305,8 +305,8 @@ def test_a_loss_that_nobody_noticed_is_reported_when_the_block_is_left(by: str) 
 
 
 def test_a_closed_loop_is_not_notified() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held: AsyncGuard = run(AsyncLock(client, "stock").acquire())
     client.lose()
     assert held.state is LeaseState.LOST
@@ -314,7 +314,7 @@ def test_a_closed_loop_is_not_notified() -> None:
 
 def test_a_generator_that_outlives_the_task_that_entered_its_block_reports_a_loss_at_its_end() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
 
         async def rows() -> AsyncIterator[bool]:
             async with AsyncLock(client, "stock") as held:
@@ -337,7 +337,7 @@ def test_a_generator_that_outlives_the_task_that_entered_its_block_reports_a_los
 
 @pytest.mark.parametrize("by", ["its caller", "the end of the event loop"])
 def test_to_thread_keeps_the_lock_until_the_thread_ends_although_the_task_is_cancelled(by: str) -> None:
-    place = Place()
+    sandbox = Sandbox()
     started, may_end = threading.Event(), threading.Event()
     seen: list[LeaseState] = []
 
@@ -347,7 +347,7 @@ def test_to_thread_keeps_the_lock_until_the_thread_ends_although_the_task_is_can
         seen.append(held.state)
 
     async def holder() -> None:
-        async with AsyncLock(place.client(), "stock") as held:
+        async with AsyncLock(sandbox.client(), "stock") as held:
             assert await held.to_thread(int, "11", base=2) == 3
             await held.to_thread(work, held)
 
@@ -363,19 +363,19 @@ def test_to_thread_keeps_the_lock_until_the_thread_ends_although_the_task_is_can
 
     run(program())
     assert seen == [LeaseState.HELD]
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_a_lost_block_that_ends_in_another_task_does_not_release_its_successor() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         lock = AsyncLock(client, "stock")
         first = await asyncio.create_task(lock.__aenter__())
-        take_away(client.place, first, "delete")
+        take_away(client.sandbox, first, "delete")
         second = await asyncio.create_task(lock.__aenter__())
         with pytest.raises(LockLost):
             await lock.__aexit__(None, None, None)
-        assert keys(client.place) == [second.key]
+        assert keys(client.sandbox) == [second.key]
         await lock.__aexit__(None, None, None)
 
     run(program())

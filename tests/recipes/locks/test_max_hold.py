@@ -16,7 +16,7 @@ from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 KINDS: dict[str, Callable[..., Any]] = {
     "lock": Lock,
@@ -33,7 +33,7 @@ def sleep(client: DirectBackend, seconds: float) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = KINDS[kind](client, "stock", max_hold="20s", label="task 7")
     held = lock.acquire()
     assert lock.holder().owner.label == "task 7"
@@ -43,14 +43,14 @@ def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
     held.check()
     sleep(client, 2)
     assert held.lost
-    assert client.place.server.keys(b"") == []
+    assert client.sandbox.server.keys(b"") == []
     with pytest.raises(LockLost, match="overdue"):
         held.extend()
     assert held.release() is False
 
 
 def test_nested_acquisitions_share_one_timer() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     lock = RLock(client, "stock", max_hold=20)
     outer = lock.acquire()
     sleep(client, 15)
@@ -73,4 +73,4 @@ def test_an_asyncio_block_is_cancelled() -> None:
 @pytest.mark.parametrize("options", [{"max_hold": 0}, {"max_hold": "soon"}, {"label": 7}, {"label": "x" * 201}])
 def test_invalid_arguments(options: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=next(iter(options))):
-        Lock(Place().client(), "stock", **options)
+        Lock(Sandbox().client(), "stock", **options)

@@ -14,54 +14,54 @@ from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.multi import AsyncLocks
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import DirectBackend, Sandbox
 
 
-def keys(place: Place) -> list[bytes]:
-    return sorted(key for name in (b"a/", b"b/", b"c/") for key in place.server.keys(name))
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sorted(key for name in (b"a/", b"b/", b"c/") for key in sandbox.server.keys(name))
 
 
 def test_all_of_them_are_held_and_released() -> None:
-    place = Place()
-    client, other = place.client(), place.client()
+    sandbox = Sandbox()
+    client, other = sandbox.client(), sandbox.client()
     with Locks(client, "b", "a") as held:
         assert list(held.fences) == ["a", "b"]
-        assert sorted(held.keys.values()) == keys(place)
+        assert sorted(held.keys.values()) == keys(sandbox)
         assert held.fence == held.fences["b"] > held.fences["a"]
         assert Lock(other, "a").acquire(blocking=False) is False
         assert Lock(other, "b").acquire(blocking=False) is False
         assert 9 < held.remaining() <= 10
-    assert keys(place) == []
+    assert keys(sandbox) == []
     assert held.state is LeaseState.RELEASED
     with pytest.raises(NotOwner):
         held.release()
 
 
 def test_names_are_merged_and_ordered() -> None:
-    place = Place()
-    lock = Locks(place.client(), "c", b"a", "c", "b")
+    sandbox = Sandbox()
+    lock = Locks(sandbox.client(), "c", b"a", "c", "b")
     assert lock.name == "a, b, c"
     assert repr(lock) == "<Locks 'a, b, c' ttl=10>"
     with lock as held:
-        assert len(keys(place)) == 3
+        assert len(keys(sandbox)) == 3
         assert list(held.fences.values()) == sorted(held.fences.values()), "taken in this order"
 
 
 def test_none_is_kept_when_one_is_not_won() -> None:
-    place = Place()
-    busy = Lock(place.client(), "b").acquire()
-    client = place.client()
+    sandbox = Sandbox()
+    busy = Lock(sandbox.client(), "b").acquire()
+    client = sandbox.client()
     assert Locks(client, "a", "b", "c").acquire(blocking=False) is False
-    assert keys(place) == [busy.key]
-    before = place.clock.now()
+    assert keys(sandbox) == [busy.key]
+    before = sandbox.clock.now()
     with pytest.raises(LockTimeout):
         Locks(client, "a", "b", timeout=3).acquire()
-    assert place.clock.now() == pytest.approx(before + 3)
-    assert keys(place) == [busy.key]
+    assert sandbox.clock.now() == pytest.approx(before + 3)
+    assert keys(sandbox) == [busy.key]
 
 
 def test_requests() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     one, three = Locks(client, "a"), Locks(client, "a", "b", "c")
     one.acquire().release()
     client.requests.clear()
@@ -74,44 +74,44 @@ def test_requests() -> None:
 
 
 def test_a_write_is_refused_once_one_of_them_is_gone() -> None:
-    place = Place()
-    held = Locks(place.client(), "a", "b").acquire()
+    sandbox = Sandbox()
+    held = Locks(sandbox.client(), "a", "b").acquire()
     held.put("k", "1")
-    place.server.txn(Txn(then=(Delete(held.keys["a"]),)))
+    sandbox.server.txn(Txn(then=(Delete(held.keys["a"]),)))
     with pytest.raises(LockLost):
         held.put("k", "2")
-    assert place.server.range(Get(b"k")).items[0].value == b"1"
+    assert sandbox.server.range(Get(b"k")).items[0].value == b"1"
     assert held.state is LeaseState.LOST
 
 
 def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> None:
-    place = Place()
-    busy = Lock(place.client(), "b", ttl=60).acquire()
-    client = place.client()
+    sandbox = Sandbox()
+    busy = Lock(sandbox.client(), "b", ttl=60).acquire()
+    client = sandbox.client()
 
     def delete_first() -> None:
-        (key,) = place.server.keys(b"a/")
-        place.server.txn(Txn(then=(Delete(key),)))
+        (key,) = sandbox.server.keys(b"a/")
+        sandbox.server.txn(Txn(then=(Delete(key),)))
 
     client.while_waiting += [delete_first, lambda: busy.release()]
     with Locks(client, "a", "b") as held:
-        assert sorted(held.keys.values()) == keys(place)
+        assert sorted(held.keys.values()) == keys(sandbox)
 
 
 def test_an_abandoned_block_releases_all_locks() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     held = Locks(client, "a", "b").__enter__()
-    assert len(keys(place)) == 2
+    assert len(keys(sandbox)) == 2
     del held
     gc.collect()
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 @pytest.mark.parametrize("names", [(), ("",), ("a", ""), tuple(str(number) for number in range(101))])
 def test_names_that_are_invalid(names: tuple[str, ...]) -> None:
-    client: DirectBackend = Place().client()
+    client: DirectBackend = Sandbox().client()
     with pytest.raises(UsageError):
         Locks(client, *names)
     with pytest.raises(UsageError):
@@ -119,7 +119,7 @@ def test_names_that_are_invalid(names: tuple[str, ...]) -> None:
 
 
 def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
-    client = Place().client()
+    client = Sandbox().client()
 
     def is_free(lock: Any) -> bool:
         return bool((held := lock.acquire(blocking=False)) and held.release())
@@ -132,6 +132,6 @@ def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
         assert (is_free(Lock(client, "a")), is_free(Lock(client, "c"))) == (True, False)
         assert not is_free(Locks(client, "0", read=["b"]))
         assert is_free(Lock(client, "0"))
-    assert client.place.server.keys(b"") == []
+    assert client.sandbox.server.keys(b"") == []
     with pytest.raises(UsageError, match="list of names"):
         Locks(client, read="ab")

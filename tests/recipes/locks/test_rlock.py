@@ -16,11 +16,11 @@ from coord.ops import Delete, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes.locks.rlock import AsyncRLock
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
-def keys(place: Place) -> list[bytes]:
-    return sorted(place.server.keys(b"stock/"))
+def keys(sandbox: Sandbox) -> list[bytes]:
+    return sorted(sandbox.server.keys(b"stock/"))
 
 
 def in_thread(work: Callable[[], Any]) -> Any:
@@ -32,21 +32,21 @@ def in_thread(work: Callable[[], Any]) -> Any:
 
 
 def test_the_last_release_frees_it_in_whatever_order() -> None:
-    place = Place()
-    lock = RLock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = RLock(sandbox.client(), "stock")
     outer, inner = lock.acquire(), lock.acquire()
     assert outer.release() is True
     with pytest.raises(NotOwner):
         outer.release()
-    assert keys(place) == [inner.key]
+    assert keys(sandbox) == [inner.key]
     assert inner.state is LeaseState.HELD
     assert inner.release() is True
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_another_thread_is_another_owner() -> None:
-    place = Place()
-    lock = RLock(place.client(), "stock")
+    sandbox = Sandbox()
+    lock = RLock(sandbox.client(), "stock")
     with lock:
         assert in_thread(lambda: lock.acquire(blocking=False)) is False
     other = in_thread(lock.acquire)
@@ -57,24 +57,24 @@ def test_another_thread_is_another_owner() -> None:
 
 
 def test_a_given_owner_is_the_same_in_all_threads_of_a_client() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     mine = RLock(client, "stock", owner="job-7").acquire()
     theirs = in_thread(RLock(client, "stock", owner="job-7").acquire)
     assert theirs.fence == mine.fence
     assert RLock(client, "stock", owner="job-8").acquire(blocking=False) is False
     assert RLock(client, "stock").acquire(blocking=False) is False
     mine.release()
-    assert keys(place) == [theirs.key]
+    assert keys(sandbox) == [theirs.key]
     theirs.release()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_concurrent_threads_of_one_owner_share_one_position() -> None:
     """Without a gate, both would queue and the second would wait for the first."""
-    place = Place()
-    busy = Lock(place.client(), "stock").acquire()
-    client = place.client()
+    sandbox = Sandbox()
+    busy = Lock(sandbox.client(), "stock").acquire()
+    client = sandbox.client()
     lock = RLock(client, "stock", owner="job-7", timeout=5)
     second: list[Any] = []
     thread = threading.Thread(target=lambda: second.append(lock.acquire()))
@@ -88,18 +88,18 @@ def test_concurrent_threads_of_one_owner_share_one_position() -> None:
     first = lock.acquire()
     thread.join(10)
     assert second[0].fence == first.fence
-    assert keys(place) == [first.key]
+    assert keys(sandbox) == [first.key]
 
 
 def test_re_entrance_is_per_client() -> None:
-    place = Place()
-    with RLock(place.client(), "stock", owner="job-7"):
-        assert RLock(place.client(), "stock", owner="job-7").acquire(blocking=False) is False
+    sandbox = Sandbox()
+    with RLock(sandbox.client(), "stock", owner="job-7"):
+        assert RLock(sandbox.client(), "stock", owner="job-7").acquire(blocking=False) is False
 
 
 def test_to_others_it_is_the_lock_of_that_name() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = RLock(client, "stock", owner="job-7")
     with lock, lock:
         assert Lock(client, "stock").acquire(blocking=False) is False
@@ -112,8 +112,8 @@ def test_to_others_it_is_the_lock_of_that_name() -> None:
 
 
 def test_what_was_lost_is_not_entered_again() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = RLock(client, "stock")
     outer = lock.acquire()
     client.lose()
@@ -127,24 +127,24 @@ def test_what_was_lost_is_not_entered_again() -> None:
 
 
 def test_abandoned_blocks_release_it_with_the_last_one() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     outer, inner = RLock(client, "stock").__enter__(), RLock(client, "stock").__enter__()
     del outer
     gc.collect()
     client.keep()
-    assert keys(place) == [inner.key]
+    assert keys(sandbox) == [inner.key]
     assert inner.depth == 1
     del inner
     gc.collect()
     client.keep()
-    assert keys(place) == []
+    assert keys(sandbox) == []
 
 
 def test_asyncio() -> None:
     async def program() -> None:
-        place = Place()
-        client = place.client()
+        sandbox = Sandbox()
+        client = sandbox.client()
         lock = AsyncRLock(client, "stock")
         async with lock as outer, lock as inner:
             assert inner.fence == outer.fence
@@ -154,21 +154,21 @@ def test_asyncio() -> None:
                 return await lock.acquire(blocking=False)
 
             assert await asyncio.create_task(try_acquire()) is False, "another task is another owner"
-        assert keys(place) == []
+        assert keys(sandbox) == []
         named = AsyncRLock(client, "stock", owner="job-7")
         async with named as mine:
             theirs = await asyncio.create_task(named.acquire())
             assert theirs.fence == mine.fence
-        assert keys(place) == [theirs.key]
+        assert keys(sandbox) == [theirs.key]
         await theirs.release()
-        assert keys(place) == []
+        assert keys(sandbox) == []
 
     asyncio.run(program())
 
 
 def test_a_loss_ends_all_blocks_of_a_task_with_one_error() -> None:
     async def program() -> None:
-        client = Place().client()
+        client = Sandbox().client()
         lock = AsyncRLock(client, "stock")
 
         async def nested() -> None:
@@ -187,12 +187,12 @@ def test_a_loss_ends_all_blocks_of_a_task_with_one_error() -> None:
 
 def test_a_key_that_another_client_deleted_ends_all_guards_of_its_owner() -> None:
     """Regression: the next caller reentered without a request, although the lock had a new holder."""
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     lock = RLock(client, "stock")
     outer, inner = lock.acquire(), lock.acquire()
-    place.server.txn(Txn(then=(Delete(outer.key),)))
-    with Lock(place.client(), "stock"):
+    sandbox.server.txn(Txn(then=(Delete(outer.key),)))
+    with Lock(sandbox.client(), "stock"):
         with pytest.raises(LockLost):
             inner.put("k", "v")
         with pytest.raises(LockLost):

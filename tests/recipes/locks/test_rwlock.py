@@ -6,14 +6,14 @@ from coord._core.model import KeyValue, LeaseState
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.contenders import rwlock_contenders
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 def test_a_reader_waits_for_a_writer_that_waits() -> None:
     """Otherwise a steady stream of readers would starve the writer."""
-    place = Place()
-    reader = RWLock(place.client(), "stock").read().acquire()
-    waiting, late = place.client(), RWLock(place.client(), "stock")
+    sandbox = Sandbox()
+    reader = RWLock(sandbox.client(), "stock").read().acquire()
+    waiting, late = sandbox.client(), RWLock(sandbox.client(), "stock")
     refused: list[object] = []
     waiting.while_waiting += [lambda: refused.append(late.read().acquire(blocking=False)), lambda: reader.release()]
     writer = RWLock(waiting, "stock").write().acquire()
@@ -22,10 +22,10 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
 
 
 def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
-    place = Place()
-    with RWLock(place.client(), "stock").write(), Lock(place.client(), "stock") as held:
+    sandbox = Sandbox()
+    with RWLock(sandbox.client(), "stock").write(), Lock(sandbox.client(), "stock") as held:
         assert held.state is LeaseState.HELD
-        assert len(Lock(place.client(), "stock").contenders()) == 1
+        assert len(Lock(sandbox.client(), "stock").contenders()) == 1
 
 
 def test_contenders_report_their_mode_and_whether_they_hold() -> None:

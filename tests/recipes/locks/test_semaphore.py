@@ -6,34 +6,34 @@ import pytest
 
 from coord.errors import LockTimeout, UsageError
 from coord.recipes._blocking.locks.semaphore import Semaphore
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
-def places(place: Place) -> list[bytes]:
-    return place.server.keys(b"coord/semaphores/pool/places/")
+def places(sandbox: Sandbox) -> list[bytes]:
+    return sandbox.server.keys(b"coord/semaphores/pool/places/")
 
 
 def test_as_many_as_there_are_permits() -> None:
-    place = Place()
-    pool = Semaphore(place.client(), "pool", 2)
-    with pool as one, Semaphore(place.client(), "pool", 2) as two:
+    sandbox = Sandbox()
+    pool = Semaphore(sandbox.client(), "pool", 2)
+    with pool as one, Semaphore(sandbox.client(), "pool", 2) as two:
         assert two.fence > one.fence
         assert pool.acquire(blocking=False) is False
         assert [each.holds for each in pool.contenders()] == [True, True]
         assert {each.mode for each in pool.contenders()} == {"permit"}
-    assert place.server.keys(b"") == []
+    assert sandbox.server.keys(b"") == []
     assert repr(one).startswith("<Permit 'pool' RELEASED")
 
 
 def test_requests() -> None:
-    place = Place()
-    client = place.client()
+    sandbox = Sandbox()
+    client = sandbox.client()
     pool = Semaphore(client, "pool", 2)
     pool.acquire().release()
     client.requests.clear()
     held = [pool.acquire(), pool.acquire()]
     assert len(client.requests) == 2
-    waiter = place.client()
+    waiter = sandbox.client()
     Semaphore(waiter, "other", 1).acquire().release()
     waiter.requests.clear()
     waiter.while_waiting.append(lambda: held[0].release())
@@ -42,15 +42,15 @@ def test_requests() -> None:
 
 
 def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    pool = Semaphore(place.client(), "pool", 2)
-    with pool, Semaphore(place.client(), "pool", 2):
+    sandbox = Sandbox()
+    pool = Semaphore(sandbox.client(), "pool", 2)
+    with pool, Semaphore(sandbox.client(), "pool", 2):
         assert pool.acquire(timeout=4) is False
     assert not caplog.messages
 
 
 def test_each_caller_enters_within_its_own_limit() -> None:
-    client = Place().client()
+    client = Sandbox().client()
     with Semaphore(client, "pool", 3, permits=2), Semaphore(client, "pool", 3):
         assert Semaphore(client, "pool", 3).locked()
         assert not Semaphore(client, "pool", 5, permits=2).locked()
@@ -67,11 +67,11 @@ def test_each_caller_enters_within_its_own_limit() -> None:
 def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
     def overtake() -> None:
         with pytest.raises(LockTimeout):
-            Semaphore(place.client(), "pool", limit, timeout=1).acquire()
+            Semaphore(sandbox.client(), "pool", limit, timeout=1).acquire()
         held.release()
 
-    place = Place()
-    held, waiter = Semaphore(place.client(), "pool", 2).acquire(), place.client()
+    sandbox = Sandbox()
+    held, waiter = Semaphore(sandbox.client(), "pool", 2).acquire(), sandbox.client()
     waiter.while_waiting.append(overtake)
     Semaphore(waiter, "pool", 2, permits=2).acquire().release()
     assert not waiter.while_waiting
@@ -80,13 +80,13 @@ def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
 @pytest.mark.parametrize("permits", [0, 4])
 def test_permits_must_fit_into_the_limit(permits: int) -> None:
     with pytest.raises(UsageError, match="permits"):
-        Semaphore(Place().client(), "pool", 3, permits=permits)
+        Semaphore(Sandbox().client(), "pool", 3, permits=permits)
 
 
 def test_other_keys_count_for_nothing() -> None:
-    place = Place()
-    place.server.put(b"coord/semaphores/pool/places/config", b"")
-    pool = Semaphore(place.client(), "pool", 1)
+    sandbox = Sandbox()
+    sandbox.server.put(b"coord/semaphores/pool/places/config", b"")
+    pool = Semaphore(sandbox.client(), "pool", 1)
     with pool:
         assert pool.acquire(blocking=False) is False
         assert len(pool.contenders()) == 1

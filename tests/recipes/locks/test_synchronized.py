@@ -16,7 +16,7 @@ from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._methods import AsyncRecipes
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 class Client(Recipes):
@@ -26,7 +26,7 @@ class Client(Recipes):
     _background: Any = None
 
     def __init__(self) -> None:
-        self._backend = Place().client()
+        self._backend = Sandbox().client()
 
 
 class AsyncClient(AsyncRecipes):
@@ -36,11 +36,11 @@ class AsyncClient(AsyncRecipes):
     _background: Any = None
 
     def __init__(self) -> None:
-        self._backend = Place().client()
+        self._backend = Sandbox().client()
 
 
 def names(client: Client | AsyncClient) -> set[bytes]:
-    return {key.rpartition(b"/")[0] for key in client._backend.place.server.keys(b"")}
+    return {key.rpartition(b"/")[0] for key in client._backend.sandbox.server.keys(b"")}
 
 
 def test_a_call_holds_the_lock_while_it_runs() -> None:

@@ -23,7 +23,7 @@ from coord.recipes.membership.monitor import (
 )
 from coord.recipes.membership.party import AsyncParty, new_member, parse_member, party_prefix
 from tests.recipes.registry.test_registry import Looped, client_of
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
 VANISHED, MISSED = MonitorEventKind.VANISHED, MonitorEventKind.MISSED
@@ -64,7 +64,7 @@ def test_foreign_keys_are_not_members(key: bytes) -> None:
 
 
 def test_invalid_arguments() -> None:
-    client: Any = client_of(Place())
+    client: Any = client_of(Sandbox())
     for wrong in (
         lambda: Party(client, ""),
         lambda: Party(client, 7),  # type: ignore[arg-type]  # that is the point
@@ -86,7 +86,7 @@ def test_invalid_arguments() -> None:
 
 class Watched:
     def __init__(self) -> None:
-        self.seen = MonitorMirror(Place().client(), "p")
+        self.seen = MonitorMirror(Sandbox().client(), "p")
         self.revision = itertools.count(1)
 
     def apply(self, *events: WatchEvent) -> list[tuple[MonitorEventKind, str]]:
@@ -135,11 +135,11 @@ def test_members_of_one_client_vanish_together() -> None:
 
 
 def test_number_of_writes() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
 
     def writes() -> int:
-        return place.server.machine.revision
+        return sandbox.server.machine.revision
 
     before = writes()
     me = Party(client, "p").join().open()
@@ -152,15 +152,15 @@ def test_number_of_writes() -> None:
 
 
 def test_waiting_for_members() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     party = Party(client, "p")
     party.join(id="a").open()
     with pytest.raises(WaitTimeout, match="1 of 2 members"):
         party.wait(2, timeout=0)
     with pytest.raises(WaitTimeout, match="1 of 2 members"):
         party.wait(2, timeout=3)
-    client.while_waiting.append(lambda: Party(client_of(place), "p").join(id="b").open())
+    client.while_waiting.append(lambda: Party(client_of(sandbox), "p").join(id="b").open())
     assert [each.id for each in party.wait(2)] == ["a", "b"]
     assert not client.hub.watchers
 
@@ -170,8 +170,8 @@ def test_waiting_for_members() -> None:
 
 def test_asyncio() -> None:
     async def program() -> None:
-        place = Place()
-        client = Looped(place, 1)
+        sandbox = Sandbox()
+        client = Looped(sandbox, 1)
         monitor = AsyncMonitor(client, "p")
         async with asyncio.timeout(10), AsyncParty(client, "p") as party:
             async with party.join({"role": "x"}, id="a") as me:

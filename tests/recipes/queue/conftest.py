@@ -3,9 +3,9 @@
 import pytest
 
 from tests.recipes.faults import place_with_wall_clock
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @pytest.fixture
-def place(monkeypatch: pytest.MonkeyPatch) -> Place:
+def sandbox(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
     return place_with_wall_clock(monkeypatch)

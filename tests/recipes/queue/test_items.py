@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, SecretStr
 from coord import Queue
 from coord.errors import UsageError
 from tests.recipes.queue.test_queue import drain, mail_queue
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @dataclass
@@ -31,27 +31,27 @@ MAIL = Mail("alice", datetime(2026, 1, 1, tzinfo=UTC), {7: (1, 2)})
 
 
 @pytest.mark.parametrize("item", [{7: 100}, {"a": [({None: 1},)]}, {True: 1}])
-def test_keys_must_be_strings(place: Place, item: object) -> None:
+def test_keys_must_be_strings(sandbox: Sandbox, item: object) -> None:
     with pytest.raises(UsageError, match="must be a str, got"):
-        mail_queue(place, item)
+        mail_queue(sandbox, item)
 
 
 @pytest.mark.parametrize("item", [MAIL, Login(userName="alice")])
-def test_a_model_restores_the_types(place: Place, item: Any) -> None:
-    assert drain(mail_queue(place, item, model=type(item))) == [item]
+def test_a_model_restores_the_types(sandbox: Sandbox, item: Any) -> None:
+    assert drain(mail_queue(sandbox, item, model=type(item))) == [item]
 
 
-def test_put_refuses_what_would_not_arrive_unchanged(place: Place) -> None:
+def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
     with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string"):
-        mail_queue(place, {"to": 7}, model=Mail)
+        mail_queue(sandbox, {"to": 7}, model=Mail)
     with pytest.raises(UsageError, match="would arrive changed"):
-        mail_queue(place, Login(userName="alice", password=SecretStr("x")), model=Login)
-    assert mail_queue(place).empty()
+        mail_queue(sandbox, Login(userName="alice", password=SecretStr("x")), model=Login)
+    assert mail_queue(sandbox).empty()
 
 
-def test_an_item_that_does_not_fit_fails_its_attempt(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    newer = mail_queue(place, {"to": ["secret"]})
-    mail = Queue(place.client(), "mail", model=Mail)
+def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
+    newer = mail_queue(sandbox, {"to": ["secret"]})
+    mail = Queue(sandbox.client(), "mail", model=Mail)
     mail.put(MAIL)
     with next(iter(mail)) as job:
         assert job.item == MAIL
@@ -59,5 +59,5 @@ def test_an_item_that_does_not_fit_fails_its_attempt(place: Place, caplog: pytes
     assert (failed.attempts, "not a valid Mail" in failed.reason) == (1, True)
     assert "not a valid Mail" in caplog.text
     assert "secret" not in caplog.text + failed.failures[0].traceback
-    place.clock.advance(2)
+    sandbox.clock.advance(2)
     assert drain(newer) == [{"to": ["secret"]}]

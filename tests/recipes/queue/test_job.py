@@ -16,11 +16,11 @@ from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEm
 from coord.ops import Txn
 from tests.recipes.faults import lose_responses
 from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
-def test_an_exception_requeues_the_job_at_its_position(place: Place) -> None:
-    mail = mail_queue(place, "0", "1", backoff=0)
+def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "0", "1", backoff=0)
     with pytest.raises(KeyError), mail.take():
         raise KeyError
     with mail.take() as job:
@@ -32,31 +32,31 @@ def test_an_exception_requeues_the_job_at_its_position(place: Place) -> None:
             method()
 
 
-def test_a_delayed_nack_keeps_the_position(place: Place) -> None:
-    mail = mail_queue(place, 0, 1, 2)
+def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, 0, 1, 2)
     mail.take().nack(delay=30)
     assert drain(mail, 1) == [1]
-    place.clock.advance(31)
+    sandbox.clock.advance(31)
     assert drain(mail) == [0, 2]
 
 
-def test_leaving_the_block_of_a_lost_job_raises(place: Place) -> None:
-    client, other = place.client(), mail_queue(place, "x")
+def test_leaving_the_block_of_a_lost_job_raises(sandbox: Sandbox) -> None:
+    client, other = sandbox.client(), mail_queue(sandbox, "x")
     with pytest.raises(JobLost), Queue(client, "mail").take():
         client.lose()
     assert (other.qsize(), drain(other)) == (1, ["x"])
 
 
-def test_the_visibility_timeout_can_be_extended(place: Place) -> None:
-    mail = mail_queue(place, "x", visibility_timeout=5)
+def test_the_visibility_timeout_can_be_extended(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x", visibility_timeout=5)
     job = mail.take()
-    place.clock.advance(4)
+    sandbox.clock.advance(4)
     job.extend()
     assert job.remaining() == 5
     job.extend("20s")
     assert job.remaining() == 20
-    place.clock.advance(21)
-    place.clients[0].keep()
+    sandbox.clock.advance(21)
+    sandbox.clients[0].keep()
     assert job.lost.is_set()
     with pytest.raises(JobLost, match="overdue"):
         job.extend()
@@ -64,31 +64,31 @@ def test_the_visibility_timeout_can_be_extended(place: Place) -> None:
 
 
 @pytest.mark.parametrize("method", ["ack", "nack"])
-def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(place: Place, method: str) -> None:
-    mail = mail_queue(place, "x")
+def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(sandbox: Sandbox, method: str) -> None:
+    mail = mail_queue(sandbox, "x")
     settle = getattr(mail.take(), method)
-    lose_responses(place.clients[0], True, then=lambda: place.clock.advance(6))
+    lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(6))
     with pytest.raises(OutcomeUnknown):
         settle()
     settle()
     assert mail.depth().total == (method == "nack")
 
 
-def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(place: Place) -> None:
-    mail = mail_queue(place, "x")
+def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x")
     job = mail.take()
-    lose_responses(place.clients[0], False, then=lambda: place.server.revoke(job.lease))
+    lose_responses(sandbox.clients[0], False, then=lambda: sandbox.server.revoke(job.lease))
     with pytest.raises(JobLost):
         job.ack()
-    assert drain(Queue(place.client(), "mail")) == ["x"]
+    assert drain(Queue(sandbox.client(), "mail")) == ["x"]
 
 
-def test_dead_jobs_can_be_revived_or_discarded(place: Place) -> None:
-    mail = mail_queue(place, "a", "b", max_attempts=1)
+def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "a", "b", max_attempts=1)
     mail.take().nack(delay=60, reason="no luck")
     job = mail.take()
-    place.server.revoke(job.lease)
-    place.clients[0].lose()
+    sandbox.server.revoke(job.lease)
+    sandbox.clients[0].lose()
     assert drain(mail) == []
     mail.join(0)
     first, second = mail.dead()
@@ -103,21 +103,21 @@ def fail(mail: Queue, error: BaseException) -> None:
         raise error
 
 
-def delays(place: Place, mail: Queue) -> list[float]:
+def delays(sandbox: Sandbox, mail: Queue) -> list[float]:
     """Fail a job until it is dead, and return how long it waited each time."""
     found = []
     fail(mail, KeyError())
     while waiting := mail.delayed().jobs:
         found.append(round(waiting[0].due_at - time.time(), 2))
-        place.clock.advance(found[-1] + 0.01)
-        place.clients[0].keep()
+        sandbox.clock.advance(found[-1] + 0.01)
+        sandbox.clients[0].keep()
         fail(mail, KeyError())
     return found
 
 
-def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(place: Place) -> None:
-    mail = mail_queue(place, "x")
-    found = delays(place, mail)
+def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x")
+    found = delays(sandbox, mail)
     limits = [min(3600, 2**n) for n in range(19)]
     assert all(limit / 2 <= delay <= limit for delay, limit in zip(found, limits, strict=True))
     assert len(set(found[-5:])) > 1, "no jitter"
@@ -132,12 +132,12 @@ def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(place: Place) 
         (lambda state: 7 * isinstance(state.outcome.exception(), KeyError), [7, 7]),
     ],
 )
-def test_the_backoff_can_be_chosen(place: Place, backoff: Any, expected: list[float]) -> None:
-    assert delays(place, mail_queue(place, "x", max_attempts=3, backoff=backoff)) == expected
+def test_the_backoff_can_be_chosen(sandbox: Sandbox, backoff: Any, expected: list[float]) -> None:
+    assert delays(sandbox, mail_queue(sandbox, "x", max_attempts=3, backoff=backoff)) == expected
 
 
-def test_a_nack_backs_off_even_if_the_strategy_fails(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    mail = mail_queue(place, "x", backoff=lambda state: 1 / 0)
+def test_a_nack_backs_off_even_if_the_strategy_fails(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
+    mail = mail_queue(sandbox, "x", backoff=lambda state: 1 / 0)
     mail.take().nack()
     assert mail.depth().delayed == 1
     assert "ZeroDivisionError" in caplog.text
@@ -147,8 +147,8 @@ def test_a_nack_backs_off_even_if_the_strategy_fails(place: Place, caplog: pytes
     "interruption",
     [SystemExit(2), asyncio.CancelledError(), GeneratorExit(), BaseExceptionGroup("", [KeyboardInterrupt()])],
 )
-def test_only_three_interruptions_are_free(place: Place, interruption: BaseException) -> None:
-    mail = mail_queue(place, "first", "second", max_attempts=1)
+def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseException) -> None:
+    mail = mail_queue(sandbox, "first", "second", max_attempts=1)
     for _ in range(4):
         assert mail.dead() == []
         fail(mail, interruption)
@@ -156,14 +156,14 @@ def test_only_three_interruptions_are_free(place: Place, interruption: BaseExcep
     assert [(job.value, job.attempts) for job in mail.dead()] == [(b"first", 1), (b"second", 1)]
 
 
-def test_a_job_keeps_its_last_three_failures(place: Place) -> None:
-    mail = mail_queue(place, max_attempts=4, backoff=0)
+def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, max_attempts=4, backoff=0)
     job_id = mail.put("x")
     for attempt in range(4):
         fail(mail, ValueError(f"number {attempt + 1} " + "!" * 10**6))
     assert mail.revive(job_id)
-    place.server.revoke((lost := mail.take()).lease)
-    place.clients[0].lose()
+    sandbox.server.revoke((lost := mail.take()).lease)
+    sandbox.clients[0].lose()
     assert lost.lost
     with mail.take():
         info = mail.job(job_id)
@@ -177,63 +177,63 @@ def test_a_job_keeps_its_last_three_failures(place: Place) -> None:
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
     assert mail.job(job_id) is None
-    assert place.server.keys(ROOT + b"failures/") == []
+    assert sandbox.server.keys(ROOT + b"failures/") == []
 
 
-def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(place: Place) -> None:
-    mail = mail_queue(place, "x", max_attempts=1)
+def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x", max_attempts=1)
     for _ in range(5):
-        lose_responses(place.clients[0], True, then=lambda: place.clock.advance(3))
+        lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(3))
         with pytest.raises((QueueEmpty, CallTimeout)):
             mail.take(timeout=2)
     fail(mail, SystemExit())
     assert drain(mail) == ["x"]
 
 
-def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(place: Place) -> None:
-    mail, client = mail_queue(place, "x", max_attempts=1), place.clients[0]
+def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbox) -> None:
+    mail, client = mail_queue(sandbox, "x", max_attempts=1), sandbox.clients[0]
     commit, held_back = client._commit, list[Txn]()
 
     async def delay_claim(request: Txn, *, deadline: float | None) -> Any:
         if held_back or not request.writes:
             return await commit(request, deadline=deadline)
         held_back.append(request)
-        place.clock.advance(3)
+        sandbox.clock.advance(3)
         raise OutcomeUnknown("no response")
 
     client._commit = delay_claim  # type: ignore[method-assign]  # stands in for the network
     with pytest.raises((QueueEmpty, CallTimeout)):
         mail.take(timeout=2)
-    assert not place.server.txn(held_back[0]).succeeded
+    assert not sandbox.server.txn(held_back[0]).succeeded
     assert drain(mail) == ["x"]
 
 
-def test_an_interrupted_take_does_not_count_as_an_attempt(place: Place) -> None:
+def test_an_interrupted_take_does_not_count_as_an_attempt(sandbox: Sandbox) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    mail = mail_queue(place, "x", max_attempts=1)
-    lose_responses(place.clients[0], True, then=interrupt)
+    mail = mail_queue(sandbox, "x", max_attempts=1)
+    lose_responses(sandbox.clients[0], True, then=interrupt)
     with pytest.raises(KeyboardInterrupt):
         mail.take()
     assert drain(mail) == ["x"]
 
 
-def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(place: Place) -> None:
-    mail = mail_queue(place, "x")
+def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x")
     with pytest.warns(RuntimeWarning, match="never acknowledged") as warnings:
         assert next(iter(mail)).text == "x"
     assert [warning.filename for warning in warnings] == [__file__]
-    place.clients[0].keep()
+    sandbox.clients[0].keep()
     assert drain(mail) == ["x"]
 
 
-def test_asyncio_cancels_the_block_of_a_lost_job(place: Place) -> None:
+def test_asyncio_cancels_the_block_of_a_lost_job(sandbox: Sandbox) -> None:
     async def work(client: Any) -> None:
         async with aio.Queue(client, "mail").take():
             client.lose()
             await asyncio.sleep(60)
 
-    mail_queue(place, "x")
+    mail_queue(sandbox, "x")
     with pytest.raises(JobLost):
-        asyncio.run(work(place.client()))
+        asyncio.run(work(sandbox.client()))

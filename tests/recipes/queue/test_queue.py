@@ -14,13 +14,13 @@ from coord.errors import CallTimeout, PutIncomplete, QueueEmpty, QueueFull, Unav
 from coord.ops import Put, Txn
 from coord.recipes.queue.head import QueueHead
 from tests.recipes.faults import lose_responses
-from tests.support.direct_backend import Place, Stuck
+from tests.support.direct_backend import Sandbox, Stuck
 
 ROOT = b"coord/queues/mail/"
 
 
-def mail_queue(place: Place, *items: object, **options: Any) -> Queue:
-    mail = Queue(place.client(), "mail", ttl=600, **options)
+def mail_queue(sandbox: Sandbox, *items: object, **options: Any) -> Queue:
+    mail = Queue(sandbox.client(), "mail", ttl=600, **options)
     for item in items:
         mail.put(item)
     return mail
@@ -37,34 +37,34 @@ def drain(mail: Queue, limit: int = 1000) -> list[Any]:
     return items
 
 
-def test_items_keep_their_order_and_type_and_leave_no_keys(place: Place) -> None:
+def test_items_keep_their_order_and_type_and_leave_no_keys(sandbox: Sandbox) -> None:
     items = ["1", b"1", 1, 0.5, None, {"a": ["\n"]}, b"\xff\n"]
-    mail = mail_queue(place, *items)
+    mail = mail_queue(sandbox, *items)
     assert (mail.qsize(), mail.empty(), mail.full()) == (7, False, False)
     assert drain(mail) == items
-    assert [key for key in place.server.keys(ROOT) if b"/puts/" not in key] == []
+    assert [key for key in sandbox.server.keys(ROOT) if b"/puts/" not in key] == []
 
 
-def test_priority_and_delay_work_together(place: Place) -> None:
-    mail = mail_queue(place, "normal")
+def test_priority_and_delay_work_together(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "normal")
     mail.put("urgent later", priority=0, delay="1m")
     mail.put("normal later", delay=datetime.fromtimestamp(time.time() + 30, UTC))
     mail.put("never", delay=timedelta.max)
     mail.put("low", priority=255)
     mail.put("urgent", priority=0)
     assert drain(mail, 2) == ["urgent", "normal"]
-    place.clock.advance(61)
+    sandbox.clock.advance(61)
     assert drain(mail) == ["urgent later", "normal later", "low"]
     assert mail.qsize() == 1
 
 
-def test_due_jobs_are_moved_one_batch_per_take(place: Place) -> None:
+def test_due_jobs_are_moved_one_batch_per_take(sandbox: Sandbox) -> None:
     """Moving all of them first would time out, and moving them last would starve them."""
-    client = place.client()
+    client = sandbox.client()
     mail = Queue(client, "mail", ttl=600)
     for n in range(200):
         mail.put(n, delay=60 + n / 100)
-    place.clock.advance(63)
+    sandbox.clock.advance(63)
     mail.put("ready")
     client.requests.clear()
     assert drain(mail, 1) == ["ready"]
@@ -74,8 +74,8 @@ def test_due_jobs_are_moved_one_batch_per_take(place: Place) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, 3])
-def test_a_timeout_is_distinct_from_an_unreachable_server(place: Place, timeout: float) -> None:
-    client = place.client()
+def test_a_timeout_is_distinct_from_an_unreachable_server(sandbox: Sandbox, timeout: float) -> None:
+    client = sandbox.client()
     empty, full = Queue(client, "empty"), Queue(client, "full", maxsize=1)
     full.put("x")
     waits = {
@@ -92,23 +92,23 @@ def test_a_timeout_is_distinct_from_an_unreachable_server(place: Place, timeout:
             wait()
 
 
-def test_a_dedup_key_prevents_duplicates_within_the_window(place: Place) -> None:
-    mail = mail_queue(place, dedup_window=60, maxsize=2)
+def test_a_dedup_key_prevents_duplicates_within_the_window(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, dedup_window=60, maxsize=2)
     first = mail.put(0, dedup_key="order 7")
     mail.put(1, dedup_key="order 8")
     assert mail.put(2, dedup_key="order 7", timeout=0) == first, "a duplicate needs no space"
     assert drain(mail) == [0, 1]
-    place.clock.advance(59.9)
+    sandbox.clock.advance(59.9)
     assert mail.put(3, dedup_key="order 7") == first
-    place.clock.advance(0.2)
+    sandbox.clock.advance(0.2)
     assert mail.put(4, dedup_key="order 7") != first
     assert drain(mail) == [4]
-    assert place.server.keys(ROOT + b"seen/") == [ROOT + b"seen/order%207"]
-    assert len(place.server.keys(ROOT + b"fades/")) == 1
+    assert sandbox.server.keys(ROOT + b"seen/") == [ROOT + b"seen/order%207"]
+    assert len(sandbox.server.keys(ROOT + b"fades/")) == 1
 
 
-def test_maxsize_counts_only_queued_jobs(place: Place) -> None:
-    client, consumer = place.client(), mail_queue(place, max_attempts=1)
+def test_maxsize_counts_only_queued_jobs(sandbox: Sandbox) -> None:
+    client, consumer = sandbox.client(), mail_queue(sandbox, max_attempts=1)
     mail = Queue(client, "mail", maxsize=1)
     mail.put(0)
     assert mail.full()
@@ -126,46 +126,46 @@ def test_maxsize_counts_only_queued_jobs(place: Place) -> None:
     taken[0].ack()
 
 
-def test_join_waits_for_jobs_in_progress(place: Place) -> None:
-    mail, worker = mail_queue(place, 0, 1), mail_queue(place)
+def test_join_waits_for_jobs_in_progress(sandbox: Sandbox) -> None:
+    mail, worker = mail_queue(sandbox, 0, 1), mail_queue(sandbox)
     first, second = worker.take(), worker.take()
-    place.clients[0].while_waiting.append(first.ack)
+    sandbox.clients[0].while_waiting.append(first.ack)
     with pytest.raises(Stuck):
         mail.join()
-    place.clients[0].while_waiting.append(second.ack)
+    sandbox.clients[0].while_waiting.append(second.ack)
     mail.join()
 
 
-def test_the_methods_of_standard_queues_name_their_replacement(place: Place) -> None:
+def test_the_methods_of_standard_queues_name_their_replacement(sandbox: Sandbox) -> None:
     for name in ("get", "get_nowait", "task_done"):
         with pytest.raises(AttributeError, match=r"`with queue.take\("):
-            getattr(mail_queue(place), name)
+            getattr(mail_queue(sandbox), name)
     with pytest.raises(AttributeError, match=r"`await queue.put\(item, timeout=0\)`"):
-        aio.Queue(place.client(), "mail").put_nowait("x")  # type: ignore[attr-defined]  # the mistake under test
+        aio.Queue(sandbox.client(), "mail").put_nowait("x")  # type: ignore[attr-defined]  # the mistake under test
 
 
-def test_take_is_a_coroutine_in_asyncio(place: Place) -> None:
+def test_take_is_a_coroutine_in_asyncio(sandbox: Sandbox) -> None:
     async def main() -> None:
-        mail = aio.Queue(place.client(), "mail")
+        mail = aio.Queue(sandbox.client(), "mail")
         async with await asyncio.create_task(mail.take()) as first, mail.take() as second:
             assert (first.item, second.item) == (0, 1)
 
-    mail_queue(place, 0, 1)
+    mail_queue(sandbox, 0, 1)
     asyncio.run(main())
 
 
-def test_a_non_blocking_put_waits_for_its_turn(place: Place) -> None:
-    client = place.client()
-    lease = place.server.grant(0x77, 60).id
-    place.server.txn(Txn(then=(Put(ROOT + b"room/77-1", lease=lease),)))
-    client.while_waiting.append(lambda: place.server.revoke(lease))
+def test_a_non_blocking_put_waits_for_its_turn(sandbox: Sandbox) -> None:
+    client = sandbox.client()
+    lease = sandbox.server.grant(0x77, 60).id
+    sandbox.server.txn(Txn(then=(Put(ROOT + b"room/77-1", lease=lease),)))
+    client.while_waiting.append(lambda: sandbox.server.revoke(lease))
     Queue(client, "mail", maxsize=1).put(0, timeout=0)
     assert not client.while_waiting
 
 
 @pytest.mark.parametrize("gate", [QueueGate(count=3), QueueGate(task="start"), QueueGate()])
-def test_a_gate_opens_and_stays_open(place: Place, gate: QueueGate) -> None:
-    client, producer = place.client(), mail_queue(place, 0)
+def test_a_gate_opens_and_stays_open(sandbox: Sandbox, gate: QueueGate) -> None:
+    client, producer = sandbox.client(), mail_queue(sandbox, 0)
     mail = Queue(client, "mail", gate=gate)
     producer.put(1, task="other")
     assert (mail.is_paused(), drain(mail)) == (True, [])
@@ -174,23 +174,23 @@ def test_a_gate_opens_and_stays_open(place: Place, gate: QueueGate) -> None:
         client.while_waiting.append(producer.resume)
     mail.take().ack()
     assert drain(mail) == [1, 2]
-    assert place.server.keys(ROOT + b"tasks/") == []
+    assert sandbox.server.keys(ROOT + b"tasks/") == []
     producer.put(3)
     assert (mail.is_paused(), drain(mail)) == (False, [3])
 
 
-def test_a_gate_counts_all_due_jobs(place: Place) -> None:
+def test_a_gate_counts_all_due_jobs(sandbox: Sandbox) -> None:
     count = QueueHead.batch_size + 4
-    mail = mail_queue(place, gate=QueueGate(count))
+    mail = mail_queue(sandbox, gate=QueueGate(count))
     for n in range(count):
         mail.put(n, delay=1 + n)
-    place.clock.advance(60)
+    sandbox.clock.advance(60)
     assert drain(mail) == list(range(count))
 
 
 @pytest.mark.parametrize("gate", [None, QueueGate(count=1)])
-def test_pause_stops_every_consumer_until_resume(place: Place, gate: QueueGate | None) -> None:
-    mail, console = mail_queue(place, 0, 1, 2, gate=gate), mail_queue(place)
+def test_pause_stops_every_consumer_until_resume(sandbox: Sandbox, gate: QueueGate | None) -> None:
+    mail, console = mail_queue(sandbox, 0, 1, 2, gate=gate), mail_queue(sandbox)
     with mail.take():
         console.pause()
     mail.put(3)
@@ -199,8 +199,8 @@ def test_pause_stops_every_consumer_until_resume(place: Place, gate: QueueGate |
     assert (mail.is_paused(), drain(mail)) == (False, [1, 2, 3])
 
 
-def test_auto_resume_closes_the_gate_until_its_condition_holds_again(place: Place) -> None:
-    mail = mail_queue(place, 0, 1, gate=QueueGate(count=2))
+def test_auto_resume_closes_the_gate_until_its_condition_holds_again(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, 0, 1, gate=QueueGate(count=2))
     assert drain(mail, 1) == [0]
     mail.pause(auto_resume=True)
     assert drain(mail) == []
@@ -208,41 +208,41 @@ def test_auto_resume_closes_the_gate_until_its_condition_holds_again(place: Plac
     assert drain(mail) == [1, 2]
 
 
-def test_put_many_keeps_the_order_and_sends_batches(place: Place) -> None:
-    mail = mail_queue(place, "first")
-    place.clients[0].requests.clear()
+def test_put_many_keeps_the_order_and_sends_batches(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "first")
+    sandbox.clients[0].requests.clear()
     ids = mail.put_many(range(100))
-    assert len(place.clients[0].requests) == 7
+    assert len(sandbox.clients[0].requests) == 7
     mail.put_many([b"x" * 400_000] * 2, priority=255)
-    assert len(place.clients[0].requests) == 9
+    assert len(sandbox.clients[0].requests) == 9
     assert [job.id for job in mail.waiting(limit=1000).jobs[1:101]] == ids
     assert drain(mail)[:101] == ["first", *range(100)]
 
 
-def test_jobs_with_the_same_due_time_keep_their_order(place: Place) -> None:
-    mail, due = mail_queue(place), datetime(2020, 1, 1, tzinfo=UTC)
+def test_jobs_with_the_same_due_time_keep_their_order(sandbox: Sandbox) -> None:
+    mail, due = mail_queue(sandbox), datetime(2020, 1, 1, tzinfo=UTC)
     for number in range(20):
         mail.put(number, delay=due)
     mail.put_many(range(20, 60), delay=due)
     assert drain(mail) == list(range(60))
 
 
-def test_put_many_says_what_was_enqueued(place: Place) -> None:
-    mail = mail_queue(place, "first")
+def test_put_many_says_what_was_enqueued(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "first")
     with pytest.raises(UsageError):
         mail.put_many([*range(40), {1}])
-    lose_responses(place.clients[0], True, skip=1, then=lambda: place.clock.advance(6))
+    lose_responses(sandbox.clients[0], True, skip=1, then=lambda: sandbox.clock.advance(6))
     with pytest.raises(PutIncomplete, match="16 of 40") as lost:
         mail.put_many(range(40))
     assert (len(lost.value.enqueued), lost.value.in_doubt, mail.qsize()) == (16, 16, 33)
     with pytest.raises(PutIncomplete) as full:
-        mail_queue(place, maxsize=35).put_many(range(3), timeout=0)
+        mail_queue(sandbox, maxsize=35).put_many(range(3), timeout=0)
     assert (len(full.value.enqueued), full.value.in_doubt, type(full.value.__cause__)) == (2, 0, QueueFull)
 
 
-def test_jobs_can_be_listed_in_pages_and_read(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_can_be_listed_in_pages_and_read(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 2)
-    mail = mail_queue(place, max_attempts=1)
+    mail = mail_queue(sandbox, max_attempts=1)
     ids = [mail.put(n) for n in range(7)] + [mail.put(delay, delay=delay) for delay in (20, 10)]
     mail.take().nack()
     with mail.take() as taken:
@@ -256,35 +256,35 @@ def test_jobs_can_be_listed_in_pages_and_read(place: Place, monkeypatch: pytest.
     assert mail.job("0") is None
 
 
-def test_a_cached_page_hides_due_and_orphaned_jobs_for_less_than_a_second(place: Place) -> None:
-    mail, other = mail_queue(place, *range(9)), mail_queue(place)
+def test_a_cached_page_hides_due_and_orphaned_jobs_for_less_than_a_second(sandbox: Sandbox) -> None:
+    mail, other = mail_queue(sandbox, *range(9)), mail_queue(sandbox)
     orphan = other.take()
     assert drain(mail, 1) == [1]
-    place.server.revoke(orphan.lease)
-    place.clients[1].lose()
+    sandbox.server.revoke(orphan.lease)
+    sandbox.clients[1].lose()
     other.put("due", priority=0, delay=0.1)
-    place.clock.advance(0.45)
+    sandbox.clock.advance(0.45)
     drain(mail, 1)
-    place.clock.advance(0.45)
+    sandbox.clock.advance(0.45)
     assert drain(mail, 2) == ["due", 0]
 
 
-def test_a_single_consumer_keeps_the_order_after_a_purge(place: Place) -> None:
-    mail = mail_queue(place)
+def test_a_single_consumer_keeps_the_order_after_a_purge(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
     for _ in range(20):
         mail.put_many(range(9))
         assert drain(mail, 2) == [0, 1]
         mail.purge()
 
 
-def test_a_consumer_that_has_lost_races_starves_no_job(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consumer_that_has_lost_races_starves_no_job(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)  # the least fair choices
-    mail, rival, client = mail_queue(place, *range(200)), mail_queue(place), place.clients[0]
+    mail, rival, client = mail_queue(sandbox, *range(200)), mail_queue(sandbox), sandbox.clients[0]
     commit, races = client._commit, [True] * 5
 
     async def lose_race(request: Txn, *, deadline: float | None) -> Any:
         if request.writes and races and races.pop():
-            while place.server.create_revision(request.compares[0].key):
+            while sandbox.server.create_revision(request.compares[0].key):
                 rival.take().ack()
         return await commit(request, deadline=deadline)
 
@@ -294,17 +294,17 @@ def test_a_consumer_that_has_lost_races_starves_no_job(place: Place, monkeypatch
     assert taken[-100:] == list(range(100, 200)), "the choice did not narrow again"
 
 
-def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(place: Place) -> None:
-    mail, producer = mail_queue(place), mail_queue(place)
-    lease = place.server.grant(0x77, 60).id
+def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(sandbox: Sandbox) -> None:
+    mail, producer = mail_queue(sandbox), mail_queue(sandbox)
+    lease = sandbox.server.grant(0x77, 60).id
     for number in range(3):
-        place.server.txn(Txn(then=(Put(ROOT + b"line/77-%d" % number, lease=lease),)))
-    place.clients[0].while_waiting.append(lambda: producer.put("x"))
+        sandbox.server.txn(Txn(then=(Put(ROOT + b"line/77-%d" % number, lease=lease),)))
+    sandbox.clients[0].while_waiting.append(lambda: producer.put("x"))
     mail.take(timeout=2).ack()
-    assert place.server.keys(ROOT + b"line/") == [ROOT + b"line/77-1", ROOT + b"line/77-2"]
+    assert sandbox.server.keys(ROOT + b"line/") == [ROOT + b"line/77-1", ROOT + b"line/77-2"]
 
 
-def test_invalid_arguments(place: Place) -> None:
+def test_invalid_arguments(sandbox: Sandbox) -> None:
     options: Any
     for options in (
         {"visibility_timeout": 0},
@@ -314,8 +314,8 @@ def test_invalid_arguments(place: Place) -> None:
         {"gate": QueueGate(3), "maxsize": 2},
     ):
         with pytest.raises(UsageError):
-            mail_queue(place, **options)
-    mail = mail_queue(place)
+            mail_queue(sandbox, **options)
+    mail = mail_queue(sandbox)
     for options in ({"item": {1}}, {"priority": 256}, {"delay": datetime(2026, 1, 1)}, {"dedup_key": ""}, {"task": 3}):
         with pytest.raises(UsageError):
             mail.put(**{"item": "x", **options})

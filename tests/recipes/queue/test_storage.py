@@ -5,19 +5,19 @@ from __future__ import annotations
 import pytest
 
 from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
-def test_foreign_keys_are_skipped(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_foreign_keys_are_skipped(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
     for key in (b"ready/x", b"ready/64/1-x", b"later/x", b"later/0000000000000001-x", b"taken/job/x"):
-        place.server.put(ROOT + key, b"?")
-    assert drain(mail_queue(place, 0)) == [0]
+        sandbox.server.put(ROOT + key, b"?")
+    assert drain(mail_queue(sandbox, 0)) == [0]
     assert "taken/job/x" in caplog.text
 
 
-def test_content_may_be_missing_or_lack_metadata(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_content_may_be_missing_or_lack_metadata(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
     for job in (b"gone", b"plain"):
-        place.server.put(ROOT + b"ready/64/0000000000000001-" + job, b"")
-    place.server.put(ROOT + b"jobs/plain", b"[1]\nrest")
-    assert drain(mail_queue(place, "x")) == [b"[1]\nrest", "x"]
+        sandbox.server.put(ROOT + b"ready/64/0000000000000001-" + job, b"")
+    sandbox.server.put(ROOT + b"jobs/plain", b"[1]\nrest")
+    assert drain(mail_queue(sandbox, "x")) == [b"[1]\nrest", "x"]
     assert "'gone'" in caplog.text

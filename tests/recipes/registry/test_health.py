@@ -17,7 +17,7 @@ from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.health import AsyncHealthChecker, Check, CheckRun, HealthChecker, failure_of, make_check
 from coord.recipes.registry.instance import new_instance
-from tests.support.direct_backend import DirectBackend, Place, registration_of
+from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 # --- decisions
 
@@ -296,7 +296,7 @@ class Client(DirectBackend):
     """The minimal client that the registry needs."""
 
     def __init__(self) -> None:
-        super().__init__(Place(), 1)
+        super().__init__(Sandbox(), 1)
         self.handles: list[Handle] = []
 
     def _background(self, program: Any, *, name: str) -> Any:

@@ -14,7 +14,7 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.health import Check
 from coord.recipes.registry.instance import Instance, new_instance, parse_instance, service_prefix
-from tests.support.direct_backend import DirectBackend, Place, registration_of
+from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 
 def go(address: str = "a:1", **facts: Any) -> Instance:
@@ -102,7 +102,7 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
     with pytest.raises(UsageError):
         service_prefix(service, layout)
     with pytest.raises(UsageError):
-        View(DirectBackend(Place(), 1), service, layout=layout)
+        View(DirectBackend(Sandbox(), 1), service, layout=layout)
 
 
 # --- Traefik and CoreDNS
@@ -152,7 +152,7 @@ class Client(DirectBackend):
     """A client whose background tasks never run."""
 
     def __init__(self) -> None:
-        super().__init__(Place(), 1)
+        super().__init__(Sandbox(), 1)
 
     def _background(self, program: Any, *, name: str) -> Any:
         program(self).close()
@@ -170,7 +170,7 @@ class Client(DirectBackend):
 def test_closing_stores_no_leaving_state() -> None:
     client = Client()
     seen: list[bytes] = []
-    client.place.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
+    client.sandbox.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
     with registration_of(client, go(), 10).settle() as made:
         assert client.stored == ["a:1"]
         with pytest.raises(UsageError):

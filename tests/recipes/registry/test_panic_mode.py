@@ -14,7 +14,7 @@ from coord.recipes.registry.discover import InstanceMirror
 from coord.recipes.registry.instance import LEAVING, Instance, new_instance
 from coord.recipes.registry.panic_mode import PanicMode
 from tests.recipes.registry.test_registry import client_of, registered
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 class Service:
@@ -132,10 +132,10 @@ def test_threshold_zero_disables_it() -> None:
 
 
 def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     reported: list[tuple[EventKind, bytes]] = []
-    place.server.listeners.append(lambda _, events: reported.extend((each.kind, each.item.value) for each in events))
+    sandbox.server.listeners.append(lambda _, events: reported.extend((each.kind, each.item.value) for each in events))
     registration = registered(client)
     registration.settle()
     registration.close()

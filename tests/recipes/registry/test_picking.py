@@ -16,66 +16,66 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import AsyncView
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, Instance, new_instance
 from tests.recipes.registry.test_registry import Looped, Moved, client_of, leave
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def sandbox() -> Sandbox:
+    return Sandbox()
 
 
 @pytest.fixture
-def client(place: Place) -> Moved:
-    made = Moved(place, 1)
-    place.clients.append(made)
+def client(sandbox: Sandbox) -> Moved:
+    made = Moved(sandbox, 1)
+    sandbox.clients.append(made)
     return made
 
 
-def register(place: Place, name: str, **facts: Any) -> None:
+def register(sandbox: Sandbox, name: str, **facts: Any) -> None:
     made = new_instance("s", f"{name}:1", id=name, **facts)
-    place.server.txn(Txn(then=(Put(made.key, made._encode()),)))
+    sandbox.server.txn(Txn(then=(Put(made.key, made._encode()),)))
 
 
 def picks(view: View, count: int = 40) -> Counter[str]:
     return Counter(view.pick().id for _ in range(count))
 
 
-def test_round_robin_is_the_default(place: Place, client: Moved) -> None:
+def test_round_robin_is_the_default(sandbox: Sandbox, client: Moved) -> None:
     for name in "abcd":
-        register(place, name)
+        register(sandbox, name)
     with View(client, "s") as view:
         assert picks(view) == dict.fromkeys("abcd", 10)
 
 
-def test_instances_that_are_unavailable_are_not_picked(place: Place, client: Moved) -> None:
-    register(place, "a")
-    register(place, "b", weight=0)
-    register(place, "c", state=UNHEALTHY)
-    register(place, "d", state=LEAVING)
-    register(place, "e", state="what a later version says")
+def test_instances_that_are_unavailable_are_not_picked(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a")
+    register(sandbox, "b", weight=0)
+    register(sandbox, "c", state=UNHEALTHY)
+    register(sandbox, "d", state=LEAVING)
+    register(sandbox, "e", state="what a later version says")
     with View(client, "s") as view:
         assert set(picks(view)) == {"a"}
         assert {each.id for each in view.instances} == set("abce"), "registered all the same, but for who leaves"
 
 
-def test_picks_follow_the_changes(place: Place, client: Moved) -> None:
-    register(place, "a")
+def test_picks_follow_the_changes(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a")
     with View(client, "s") as view:
         assert set(picks(view)) == {"a"}
         changes = view.changes()
         next(changes)
-        register(place, "b")
+        register(sandbox, "b")
         client.turn.release()
         next(changes)
         assert set(picks(view)) == {"a", "b"}
-        leave(place, "a")
+        leave(sandbox, "a")
         client.turn.release()
         next(changes)
         assert set(picks(view)) == {"b"}
 
 
-def test_no_instances(place: Place, client: Moved) -> None:
-    register(place, "a", weight=0)
+def test_no_instances(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a", weight=0)
     with View(client, "s") as view:
         with pytest.raises(NoInstances, match="no instance of 's' is available") as caught:
             view.pick()
@@ -87,13 +87,13 @@ def test_no_instances(place: Place, client: Moved) -> None:
         view.pick()
 
 
-def test_waiting_for_an_instance(place: Place, client: Moved) -> None:
+def test_waiting_for_an_instance(sandbox: Sandbox, client: Moved) -> None:
     with View(client, "s") as view:
         picked: list[Instance] = []
         waits = threading.Thread(target=lambda: picked.append(view.pick(timeout=None)))
         waits.start()
         for name in "ab":
-            register(place, name, weight=0 if name == "a" else 1)
+            register(sandbox, name, weight=0 if name == "a" else 1)
             client.turn.release()
         waits.join(10)
         assert [each.id for each in picked] == ["b"], "somebody who takes calls"
@@ -117,9 +117,9 @@ def test_waiting_ends_with_the_view(client: Moved) -> None:
     assert len(ended) == 1
 
 
-def test_calls_in_progress_are_counted(place: Place, client: Moved) -> None:
-    register(place, "a")
-    register(place, "b")
+def test_calls_in_progress_are_counted(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a")
+    register(sandbox, "b")
     with View(client, "s", balance="least_loaded") as view:
         with view.picked() as one, view.picked() as other:
             assert {one.id, other.id} == {"a", "b"}
@@ -131,43 +131,43 @@ def test_calls_in_progress_are_counted(place: Place, client: Moved) -> None:
         assert not view._picker._load
 
 
-def test_a_failed_instance_is_ejected_by_this_view_only(place: Place, client: Moved) -> None:
+def test_a_failed_instance_is_ejected_by_this_view_only(sandbox: Sandbox, client: Moved) -> None:
     for name in "abc":
-        register(place, name)
-    with View(client, "s") as view, View(client_of(place), "s") as other:
+        register(sandbox, name)
+    with View(client, "s") as view, View(client_of(sandbox), "s") as other:
         bad = view.pick()
         bad.failed()
         assert set(picks(view)) == set("abc") - {bad.id}
         assert set(picks(other)) == set("abc")
         assert len(view.instances) == 3
-        place.clock.move_to(client.now() + 5)
+        sandbox.clock.move_to(client.now() + 5)
         assert set(picks(view)) == set("abc")
         view.failed(view.instances[0])
         assert len(picks(view)) == 2
 
 
-def test_panic_mode(place: Place, client: Moved) -> None:
+def test_panic_mode(sandbox: Sandbox, client: Moved) -> None:
     for name in "abc":
-        register(place, name)
+        register(sandbox, name)
     with View(client, "s", panic_threshold=0.5) as view:
         changes = view.changes()
         assert not view.in_panic_mode
         for name in "abc":
-            leave(place, name)
+            leave(sandbox, name)
             client.turn.release()
         for _ in range(6):
             next(changes)
         assert view.instances == ()
         assert view.in_panic_mode
         assert set(picks(view)) == set("abc")
-        place.clock.move_to(client.now() + 60)
+        sandbox.clock.move_to(client.now() + 60)
         with pytest.raises(NoInstances):
             view.pick()
         assert not view.in_panic_mode
 
 
-def test_only_picked_instances_can_report_failures(place: Place, client: Moved) -> None:
-    register(place, "a")
+def test_only_picked_instances_can_report_failures(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a")
     with View(client, "s") as view:
         with pytest.raises(UsageError, match=r"view\.failed"):
             view.instances[0].failed()
@@ -180,9 +180,9 @@ def test_only_picked_instances_can_report_failures(place: Place, client: Moved) 
             travelled.failed()
 
 
-def test_sticky_takes_text_or_bytes(place: Place, client: Moved) -> None:
+def test_sticky_takes_text_or_bytes(sandbox: Sandbox, client: Moved) -> None:
     for name in "abcd":
-        register(place, name)
+        register(sandbox, name)
     with View(client, "s", balance="sticky") as view:
         assert {view.pick("u1").id for _ in range(9)} == {view.pick(b"u1").id}
         assert len({view.pick(f"u{number}").id for number in range(100)}) == 4
@@ -202,8 +202,8 @@ def test_an_invalid_balance_is_refused_immediately(client: Moved) -> None:
 
 def test_with_asyncio() -> None:
     async def program() -> None:
-        place = Place()
-        client = Looped(place, 1)
+        sandbox = Sandbox()
+        client = Looped(sandbox, 1)
         async with (
             asyncio.timeout(10),
             AsyncView(client, "s", balance="zone_first", zone="z", panic_threshold=0) as view,
@@ -212,11 +212,11 @@ def test_with_asyncio() -> None:
                 await view.pick()
             waits = asyncio.create_task(view.pick(timeout=None))
             await asyncio.sleep(0)
-            register(place, "a")
+            register(sandbox, "a")
             assert (await waits).id == "a"
             changes = view.changes()
-            register(place, "b", zone="z")
-            register(place, "c", zone="z")
+            register(sandbox, "b", zone="z")
+            register(sandbox, "c", zone="z")
             reported = [(await anext(changes)).instance.id for _ in range(3)]
             assert reported == ["a", "b", "c"]
             async with view.picked() as one:
@@ -225,9 +225,9 @@ def test_with_asyncio() -> None:
                 one.failed()
                 assert {(await view.pick()).id for _ in range(20)} == {"b", "c"} - {one.id}
             assert not view._picker._load
-            leave(place, "a")
-            leave(place, "b")
-            leave(place, "c")
+            leave(sandbox, "a")
+            leave(sandbox, "b")
+            leave(sandbox, "c")
             assert [(await anext(changes)).instance.id for _ in range(3)] == ["a", "b", "c"]
             with pytest.raises(NoInstances):
                 await view.pick(timeout=0.001)

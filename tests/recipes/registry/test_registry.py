@@ -25,7 +25,7 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import AsyncView, InstanceChange, InstanceMirror, async_instances
 from coord.recipes.registry.instance import Instance, new_instance, service_prefix
-from tests.support.direct_backend import DirectBackend, Place, registration_of
+from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 TTL = 10
 
@@ -49,9 +49,9 @@ class Handle:
         self.program.close()
 
 
-def client_of(place: Place) -> Client:
-    made = Client(place, len(place.clients) + 1)
-    place.clients.append(made)
+def client_of(sandbox: Sandbox) -> Client:
+    made = Client(sandbox, len(sandbox.clients) + 1)
+    sandbox.clients.append(made)
     return made
 
 
@@ -60,8 +60,8 @@ def registered(client: Any, *, ttl: Any = TTL, **facts: Any) -> Registration:
     return registration_of(client, new_instance("s", facts.pop("address", "a:1"), **facts), ttl, timeout=timeout)
 
 
-def stored(place: Place) -> list[Instance]:
-    return list(run_blocking(async_instances(client_of(place), "s", timeout=5.0)))
+def stored(sandbox: Sandbox) -> list[Instance]:
+    return list(run_blocking(async_instances(client_of(sandbox), "s", timeout=5.0)))
 
 
 # --- registrations
@@ -71,7 +71,7 @@ def stored(place: Place) -> list[Instance]:
     "create", [lambda client: Registration(client, "s", "a:1", check=bool), lambda client: Party(client, "p").join()]
 )
 def test_nothing_happens_before_opening(create: Any) -> None:
-    client = client_of(Place())
+    client = client_of(Sandbox())
     created = create(client)
     assert not client.keeper.declarations
     with pytest.raises(UsageError, match="call open"):
@@ -82,51 +82,51 @@ def test_nothing_happens_before_opening(create: Any) -> None:
 
 
 def test_every_way_to_enter_a_registration() -> None:
-    place = Place()
+    sandbox = Sandbox()
     with contextlib.ExitStack() as stack:
-        made = registered(client_of(place))
+        made = registered(client_of(sandbox))
         assert stack.enter_context(made) is made
         with made as again:
             assert again.instance.address == "a:1"
-    assert stored(place) == []
+    assert stored(sandbox) == []
 
 
 def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     registered(client)
     gc.collect()
     client.keep()
-    assert len(stored(place)) == 1
+    assert len(stored(sandbox)) == 1
     with registered(client, id="i"):
         gc.collect()
-        assert len(stored(place)) == 2
-    assert len(stored(place)) == 1
+        assert len(stored(sandbox)) == 2
+    assert len(stored(sandbox)) == 1
 
 
 def test_update() -> None:
-    place = Place()
-    made = registered(client_of(place), metadata={"v": "1"}, zone="z", id="i")
+    sandbox = Sandbox()
+    made = registered(client_of(sandbox), metadata={"v": "1"}, zone="z", id="i")
     assert made.update(weight=0).weight == 0
     assert made.update(address="b:2", metadata={}, zone="").address == "b:2"
-    (found,) = stored(place)
+    (found,) = stored(sandbox)
     assert (found.address, found.metadata, found.weight, found.zone, found.id) == ("b:2", {}, 0, "", "i")
     assert made.instance.address == "b:2"
 
 
 def test_an_invalid_update_changes_nothing() -> None:
-    place = Place()
-    made = registered(client_of(place))
+    sandbox = Sandbox()
+    made = registered(client_of(sandbox))
     wrongs: tuple[dict[str, Any], ...] = ({"weight": -1}, {"address": ""}, {"metadata": {"a": 1}}, {"zone": 7})
     for wrong in wrongs:
         with pytest.raises(UsageError):
             made.update(**wrong)
     assert made.instance.address == "a:1"
-    assert [each.weight for each in stored(place)] == [1]
+    assert [each.weight for each in stored(sandbox)] == [1]
 
 
 def test_update_after_close_is_an_error() -> None:
-    made = registered(client_of(Place()))
+    made = registered(client_of(Sandbox()))
     made.close()
     with pytest.raises(ClosedError, match="registration of 's' is closed"):
         made.update(weight=2)
@@ -135,26 +135,26 @@ def test_update_after_close_is_an_error() -> None:
 
 
 def test_a_client_can_register_an_id_only_once() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     first = registered(client, id="i")
     with pytest.raises(UsageError, match="already"):
         registered(client, id="i")
     first.close()
     registered(client, id="i", address="b:2")
-    assert [each.address for each in stored(place)] == ["b:2"]
+    assert [each.address for each in stored(sandbox)] == ["b:2"]
 
 
 def test_another_client_can_take_over_an_id() -> None:
-    place = Place()
-    first = registered(client_of(place), id="i")
-    registered(client_of(place), id="i", address="b:2")
+    sandbox = Sandbox()
+    first = registered(client_of(sandbox), id="i")
+    registered(client_of(sandbox), id="i", address="b:2")
     first.close()
-    assert [each.address for each in stored(place)] == ["b:2"]
+    assert [each.address for each in stored(sandbox)] == ["b:2"]
 
 
 def test_registration_timeout() -> None:
-    client = client_of(Place())
+    client = client_of(Sandbox())
     client.reachable = False
     before = client.now()
     with pytest.raises(CallTimeout):
@@ -171,17 +171,17 @@ def test_registration_timeout() -> None:
 
 
 def test_instances_are_sorted_by_age() -> None:
-    place = Place()
-    client = client_of(place)
+    sandbox = Sandbox()
+    client = client_of(sandbox)
     for name in ("c", "a", "b"):
         registered(client, id=name)
-    assert [each.id for each in stored(place)] == ["c", "a", "b"]
+    assert [each.id for each in stored(sandbox)] == ["c", "a", "b"]
     registration_of(client, new_instance("t", "x", id="d"), TTL)
     assert [each.id for each in run_blocking(async_instances(client, "", timeout=5.0))] == ["c", "a", "b", "d"]
 
 
 def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
-    client = client_of(Place())
+    client = client_of(Sandbox())
     run_blocking(async_instances(client, "s", timeout=5.0))
     assert not client.hub.watchers
     assert run_blocking(async_instances(client, "s", timeout=0)) == (), "one request may take its time"
@@ -196,8 +196,8 @@ def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
 class Moved(Client):
     """Background tasks run in a thread and check for events when the test triggers them."""
 
-    def __init__(self, place: Place, number: int) -> None:
-        super().__init__(place, number)
+    def __init__(self, sandbox: Sandbox, number: int) -> None:
+        super().__init__(sandbox, number)
         self.turn = threading.Semaphore(0)
         self.stopping = False
 
@@ -231,47 +231,47 @@ class Running:
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def sandbox() -> Sandbox:
+    return Sandbox()
 
 
 @pytest.fixture
-def client(place: Place) -> Moved:
-    made = Moved(place, 1)
-    place.clients.append(made)
+def client(sandbox: Sandbox) -> Moved:
+    made = Moved(sandbox, 1)
+    sandbox.clients.append(made)
     return made
 
 
-def register(place: Place, name: str, address: str = "x") -> None:
+def register(sandbox: Sandbox, name: str, address: str = "x") -> None:
     made = new_instance("s", address, id=name)
-    place.server.txn(Txn(then=(Put(made.key, made._encode()),)))
+    sandbox.server.txn(Txn(then=(Put(made.key, made._encode()),)))
 
 
-def leave(place: Place, name: str) -> None:
-    place.server.txn(Txn(then=(Delete(service_prefix("s") + name.encode()),)))
+def leave(sandbox: Sandbox, name: str) -> None:
+    sandbox.server.txn(Txn(then=(Delete(service_prefix("s") + name.encode()),)))
 
 
 def take(changes: Iterator[InstanceChange], count: int) -> list[tuple[ChangeKind, str]]:
     return [(change.kind, change.instance.id) for change in itertools.islice(changes, count)]
 
 
-def test_a_slow_consumer_gets_the_difference(place: Place, client: Moved) -> None:
+def test_a_slow_consumer_gets_the_difference(sandbox: Sandbox, client: Moved) -> None:
     with View(client, "s") as view:
         changes = view.changes()
-        register(place, "a")
-        register(place, "b")
-        leave(place, "a")
+        register(sandbox, "a")
+        register(sandbox, "b")
+        leave(sandbox, "a")
         for _ in range(3):
             client.turn.release()
         while (
-            view._following is not None and view._following.follower.snapshot.revision < place.server.machine.revision
+            view._following is not None and view._following.follower.snapshot.revision < sandbox.server.machine.revision
         ):
             threading.Event().wait(0.001)
         assert take(changes, 1) == [(ChangeKind.JOINED, "b")]
 
 
-def test_closing_the_view_ends_the_iteration(place: Place, client: Moved) -> None:
-    register(place, "a")
+def test_closing_the_view_ends_the_iteration(sandbox: Sandbox, client: Moved) -> None:
+    register(sandbox, "a")
     view = View(client, "s")
     seen: list[str] = []
     with view:
@@ -295,12 +295,12 @@ def test_reading_a_closed_view_is_an_error(client: Moved) -> None:
     view.close()
 
 
-def test_a_view_can_be_opened_again(place: Place, client: Moved) -> None:
+def test_a_view_can_be_opened_again(sandbox: Sandbox, client: Moved) -> None:
     view = View(client, "s")
     assert not view.open().instances
     view.close()
     assert view.closed
-    register(place, "a")
+    register(sandbox, "a")
     with view:
         assert [each.id for each in view.instances] == ["a"], "not what was seen the last time"
 
@@ -313,13 +313,13 @@ def test_opening_a_view_without_permission_fails(client: Moved) -> None:
     assert view._running is None
 
 
-def test_a_view_reports_a_later_failure(place: Place, client: Moved) -> None:
+def test_a_view_reports_a_later_failure(sandbox: Sandbox, client: Moved) -> None:
     with View(client, "s") as view:
         changes = view.changes()
         client.failures.append(PermissionDenied("no", code=7, text="no"))
-        register(place, "a")
-        register(place, "b")
-        place.server.compact()
+        register(sandbox, "a")
+        register(sandbox, "b")
+        sandbox.server.compact()
         client.turn.release()
         with pytest.raises(PermissionDenied):
             next(changes)
@@ -332,9 +332,9 @@ def test_a_bug_in_the_follower_does_not_leave_a_stale_state() -> None:
         async def range(self, request: Any, *, deadline: float | None) -> Any:
             raise ZeroDivisionError
 
-    following = FollowTask(InstanceMirror(client_of(Place()), "s"))
+    following = FollowTask(InstanceMirror(client_of(Sandbox()), "s"))
     with pytest.raises(ZeroDivisionError):
-        run_blocking(following.run(Broken(Place(), 1)))
+        run_blocking(following.run(Broken(Sandbox(), 1)))
     with pytest.raises(ZeroDivisionError):
         following.check()
 
@@ -348,16 +348,16 @@ def test_opening_a_view_has_a_timeout(client: Moved) -> None:
     assert 2 <= client.now() - before <= 3
 
 
-def test_changes_without_an_open_view(place: Place) -> None:
-    client = client_of(place)
-    register(place, "a")
+def test_changes_without_an_open_view(sandbox: Sandbox) -> None:
+    client = client_of(sandbox)
+    register(sandbox, "a")
     changes = View(client, "s").changes()
     assert take(changes, 1) == [(ChangeKind.JOINED, "a")]
-    register(place, "b")
-    leave(place, "b")
+    register(sandbox, "b")
+    leave(sandbox, "b")
     changes = View(client, "s").changes()
     next(changes)
-    client.while_waiting.append(lambda: leave(place, "a"))
+    client.while_waiting.append(lambda: leave(sandbox, "a"))
     assert next(changes).kind is ChangeKind.LEFT
     changes.close()  # type: ignore[attr-defined]  # it is a generator
     assert len(client.hub.watchers) <= 1
@@ -366,8 +366,8 @@ def test_changes_without_an_open_view(place: Place) -> None:
 class Looped(Client):
     """Background coroutines run as tasks."""
 
-    def __init__(self, place: Place, number: int) -> None:
-        super().__init__(place, number)
+    def __init__(self, sandbox: Sandbox, number: int) -> None:
+        super().__init__(sandbox, number)
         self.programs = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str) -> Any:
@@ -381,7 +381,7 @@ class Looped(Client):
             if got is not None:
                 return got
             if until is not None:
-                self.place.clock.move_to(max(self.now(), until))
+                self.sandbox.clock.move_to(max(self.now(), until))
                 await asyncio.sleep(0)
                 return None
             await asyncio.sleep(0)
@@ -389,7 +389,7 @@ class Looped(Client):
 
 def test_opening_an_asyncio_view_can_be_cancelled() -> None:
     async def program() -> None:
-        client = Looped(Place(), 1)
+        client = Looped(Sandbox(), 1)
         client.failures += [Unavailable("down")] * 400
         view = AsyncView(client, "s", timeout=None)
         opening = asyncio.create_task(view.__aenter__())

@@ -10,12 +10,12 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
 from tests.recipes.registry.test_view_file import Client, addresses, catches_up, register
-from tests.support.direct_backend import Place, registration_of
+from tests.support.direct_backend import Sandbox, registration_of
 
 
-def store(place: Place, name: str, address: str, **facts: Any) -> None:
+def store(sandbox: Sandbox, name: str, address: str, **facts: Any) -> None:
     instance = new_instance("s", address, id=name, **facts)
-    place.server.put(instance.key, instance._encode())
+    sandbox.server.put(instance.key, instance._encode())
 
 
 def picked(view: View) -> set[str]:
@@ -28,34 +28,34 @@ def picked(view: View) -> set[str]:
 
 
 def test_the_newest_registration_decides_for_its_address() -> None:
-    place = Place()
-    store(place, "old", "a:1", metadata={"v": "1"})
-    with View(Client(place), "s") as view, View(Client(place), "s", tags={"v": "1"}) as tagged:
-        store(place, "new", "a:1", state=UNHEALTHY)
+    sandbox = Sandbox()
+    store(sandbox, "old", "a:1", metadata={"v": "1"})
+    with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", tags={"v": "1"}) as tagged:
+        store(sandbox, "new", "a:1", state=UNHEALTHY)
         assert picked(view) == picked(tagged) == set()
         assert [(each.id, each.available) for each in view.instances] == [("old", False), ("new", False)]
-        store(place, "new", "a:1")
-        store(place, "old", "a:1", metadata={"v": "1"}, weight=2)
+        store(sandbox, "new", "a:1")
+        store(sandbox, "old", "a:1", metadata={"v": "1"}, weight=2)
         assert (picked(view), picked(tagged)) == ({"new"}, set())
-        store(place, "new", "a:1", state=LEAVING)
+        store(sandbox, "new", "a:1", state=LEAVING)
         assert picked(view) == picked(tagged) == {"old"}
 
 
 def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
-    place = Place()
+    sandbox = Sandbox()
     for name in "abc":
-        store(place, name, f"{name}:1")
-    with View(Client(place), "s") as view, View(Client(place), "s", panic_threshold=0.5) as panicking:
-        place.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
-        store(place, "new", "a:1", state=UNHEALTHY)
+        store(sandbox, name, f"{name}:1")
+    with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", panic_threshold=0.5) as panicking:
+        sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
+        store(sandbox, "new", "a:1", state=UNHEALTHY)
         assert (picked(view), picked(panicking)) == (set(), {"b", "c"})
 
 
 def test_instances_whose_clients_shut_down_have_deregistered() -> None:
-    place = Place()
-    registrations = [register(place, f"{name}:1") for name in "abc"]
-    with View(Client(place), "s", panic_threshold=0.5) as view:
-        for client in place.clients:
+    sandbox = Sandbox()
+    registrations = [register(sandbox, f"{name}:1") for name in "abc"]
+    with View(Client(sandbox), "s", panic_threshold=0.5) as view:
+        for client in sandbox.clients:
             client.keeper.close(client.now() + 1)
             client.keep()
         assert (picked(view), view.instances) == (set(), ())
@@ -63,26 +63,26 @@ def test_instances_whose_clients_shut_down_have_deregistered() -> None:
 
 
 def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
-    place = Place()
+    sandbox = Sandbox()
     for name, ttl in (("a", 10), ("b", 10), ("c", 10), ("d", 30)):
-        registration_of(Client(place, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
-    with View(client := Client(place), "s") as view:
-        place.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
+        registration_of(Client(sandbox, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
+    with View(client := Client(sandbox), "s") as view:
+        sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         client.history_lost_at = client.now()
         assert picked(view) == set("abcd")
-        store(place, "a", "a:1")
-        store(place, "x", "b:1", state=UNHEALTHY)
+        store(sandbox, "a", "a:1")
+        store(sandbox, "x", "b:1", state=UNHEALTHY)
         assert picked(view) == set("acd")
-        place.clock.advance(10)
+        sandbox.clock.advance(10)
         assert picked(view) == set("ad")
-        place.clock.advance(20)
+        sandbox.clock.advance(20)
         assert (picked(view), addresses(view)) == ({"a"}, ["a:1", "b:1"])
 
 
 def test_defaults_fit_the_other_arguments() -> None:
-    place = Place()
-    Registration(Client(place), "s", "a:1", check=bool, check_every=2).close()
-    store(place, "near", "a:1", zone="z")
-    store(place, "far", "b:1")
-    with View(Client(place), "s", zone="z") as view:
+    sandbox = Sandbox()
+    Registration(Client(sandbox), "s", "a:1", check=bool, check_every=2).close()
+    store(sandbox, "near", "a:1", zone="z")
+    store(sandbox, "far", "b:1")
+    with View(Client(sandbox), "s", zone="z") as view:
         assert picked(view) == {"near"}

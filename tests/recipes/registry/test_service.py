@@ -15,14 +15,14 @@ from coord.errors import CallTimeout, UsageError
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.registry.discover import async_instances
-from tests.support.direct_backend import Place
+from tests.support.direct_backend import Sandbox
 
 
 class Bare:
     """A client on the in-process backend."""
 
     def __init__(self) -> None:
-        self._backend = Place().client()
+        self._backend = Sandbox().client()
 
     @property
     def timeout(self) -> float | None:

@@ -15,7 +15,7 @@ from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
-from tests.support.direct_backend import DirectBackend, Place, registration_of
+from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 DOWN = [Unavailable("no server")] * 30
 
@@ -36,8 +36,8 @@ class Client(DirectBackend):
 
     handle: type[Handle] = Handle
 
-    def __init__(self, place: Place, number: int = 1) -> None:
-        super().__init__(place, number)
+    def __init__(self, sandbox: Sandbox, number: int = 1) -> None:
+        super().__init__(sandbox, number)
         self.handles: list[Handle] = []
 
     def _background(self, program: Any, *, name: str) -> Any:
@@ -45,9 +45,9 @@ class Client(DirectBackend):
         return self.handles[-1]
 
 
-def register(place: Place, address: str, **facts: Any) -> Registration:
-    place.clients.append(Client(place, 50 + len(place.clients)))
-    return registration_of(place.clients[-1], new_instance("s", address, id=address[0], **facts), 10).settle()
+def register(sandbox: Sandbox, address: str, **facts: Any) -> Registration:
+    sandbox.clients.append(Client(sandbox, 50 + len(sandbox.clients)))
+    return registration_of(sandbox.clients[-1], new_instance("s", address, id=address[0], **facts), 10).settle()
 
 
 def addresses(view: Any) -> list[str]:
@@ -71,18 +71,18 @@ def saved(view: Any) -> None:
 
 def write(file: Path, *addresses: str, **options: Any) -> None:
     """Make a view save these instances."""
-    place = Place()
+    sandbox = Sandbox()
     for address in addresses:
-        register(place, address, metadata={"v": address})
-    with View(Client(place), "s", cache=file, **options) as view:
+        register(sandbox, address, metadata={"v": address})
+    with View(Client(sandbox), "s", cache=file, **options) as view:
         saved(view)
 
 
 def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    file, place = tmp_path / "s.json", Place()
+    file, sandbox = tmp_path / "s.json", Sandbox()
     write(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
-    client = Client(place)
+    client = Client(sandbox)
     client.failures = list(DOWN)
     with View(client, "s", cache=file) as view:
         assert (addresses(view), view.stale, view.in_panic_mode) == (["a:1", "b:1", "c:1"], True, False)
@@ -92,7 +92,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
         client.failures.clear()
         changes = view.changes()
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
-        register(place, "d:1")
+        register(sandbox, "d:1")
         catches_up(view)
         assert (addresses(view), view.stale) == (["d:1"], False)
         assert [(each.kind, each.instance.address) for each in (next(changes) for _ in range(4))] == [
@@ -107,12 +107,12 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
 def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     write(file, "a:1")
-    with View(Client(Place()), "s", cache=file) as view:
+    with View(Client(Sandbox()), "s", cache=file) as view:
         assert (addresses(view), view.stale) == ([], False)
 
 
 def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Place())
+    file, client = tmp_path / "s.json", Client(Sandbox())
     write(file, "a:1")
     client.failures = [RequestRefused("no", code=7)]
     with pytest.raises(RequestRefused), View(client, "s", cache=file):
@@ -120,7 +120,7 @@ def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
 
 
 def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Place())
+    file, client = tmp_path / "s.json", Client(Sandbox())
     write(file, "a:1")
     file.chmod(0o640)
     client.failures = list(DOWN)
@@ -130,26 +130,26 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
 
 
 def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> None:
-    file, place = tmp_path / "s.json", Place()
+    file, sandbox = tmp_path / "s.json", Sandbox()
     for address in ("a:1", "b:1", "c:1"):
-        register(place, address)
-    with View(Client(place), "s", cache=file, panic_threshold=0.5) as view:
+        register(sandbox, address)
+    with View(Client(sandbox), "s", cache=file, panic_threshold=0.5) as view:
         saved(view)
-        place.clock.advance(11)
-        place.server.expire()
+        sandbox.clock.advance(11)
+        sandbox.server.expire()
         for _ in range(3):
             catches_up(view)
         assert (addresses(view), view.in_panic_mode) == ([], True)
         saved(view)
         assert len(json.loads(file.read_text())["state"]) == 3
-        place.clock.advance(61)
+        sandbox.clock.advance(61)
         saved(view)
         assert json.loads(file.read_text())["state"] == []
 
 
 def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> None:
-    file, place = tmp_path / "s.json", Place()
-    client = Client(place)
+    file, sandbox = tmp_path / "s.json", Sandbox()
+    client = Client(sandbox)
     view = View(client, "s", cache=file)
     with view:
         keep = client.handles[1]
@@ -159,7 +159,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
 
         def heard(callback: Any) -> Any:
             forget = listen(callback)
-            register(place, "a:1")
+            register(sandbox, "a:1")
             catches_up(view)
             following.close()
             return forget
@@ -188,7 +188,7 @@ FILE = {"format": 1, "of": {"service": "s", "layout": "coord", "tags": {}}, "rev
     ],
 )
 def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture, content: str | None) -> None:
-    file, client = tmp_path / "s.json", Client(Place())
+    file, client = tmp_path / "s.json", Client(Sandbox())
     if content is not None:
         file.write_text(content)
     client.failures = list(DOWN)
@@ -199,7 +199,7 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_a_valid_file(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Place())
+    file, client = tmp_path / "s.json", Client(Sandbox())
     file.write_text(json.dumps(FILE))
     client.failures = list(DOWN)
     with View(client, "s", cache=file) as view:
@@ -208,7 +208,7 @@ def test_a_valid_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [{"tags": {"v": "a:1"}}, {"layout": "go"}])
 def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> None:
-    file, client = tmp_path / "s.json", Client(Place())
+    file, client = tmp_path / "s.json", Client(Sandbox())
     write(file, "a:1")
     client.failures = list(DOWN)
     with pytest.raises(CallTimeout), View(client, "s", cache=file, **options):
@@ -216,11 +216,11 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
 
 
 def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
-    file, place = tmp_path / "s.json", Place()
-    registration_of(Client(place, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
-    with View(Client(place), "s", cache=file, layout="go") as view:
+    file, sandbox = tmp_path / "s.json", Sandbox()
+    registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
+    with View(Client(sandbox), "s", cache=file, layout="go") as view:
         saved(view)
-    client = Client(place, 2)
+    client = Client(sandbox, 2)
     client.failures = list(DOWN)
     with View(client, "s", cache=file, layout="go") as view:
         assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]

@@ -45,15 +45,15 @@ class Leases(Checked):
         if not record:
             self._caller.run(calls.revoke(lease), timeout)
             return
-        from coord.recipes._base.actions import read_places, record_action
+        from coord.recipes._base.actions import read_contenders, record_action
 
         backend = self._client._backend
-        places: Sequence[tuple[str, int]] = ()
+        contenders: Sequence[tuple[str, int]] = ()
         with suppress(PermissionDenied):  # revoking needs only write permission
             keys = (self.time_to_live(lease, keys=True, timeout=timeout)).keys
-            places = run_blocking(read_places(backend, keys))
+            contenders = run_blocking(read_contenders(backend, keys))
         self._caller.run(calls.revoke(lease), timeout)
-        run_blocking(record_action(backend, "lease", f"{lease:x}", "revoke", locks=places))
+        run_blocking(record_action(backend, "lease", f"{lease:x}", "revoke", locks=contenders))
 
     def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.

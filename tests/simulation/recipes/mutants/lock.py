@@ -17,7 +17,7 @@ from coord.ops import Get, Order, Txn
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership as Owned
-from coord.recipes._base.wait_queue import PlaceLost, WaitQueue, deletions_of
+from coord.recipes._base.wait_queue import PositionLost, WaitQueue, deletions_of
 from coord.recipes._base.waiting import AcquireOptions
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
@@ -102,7 +102,7 @@ def _(stack: contextlib.ExitStack) -> None:
             return await plain(self, ticket, request, deadline=deadline)
         except OutcomeUnknown:
             strike(self, ticket)
-            raise PlaceLost from None
+            raise PositionLost from None
 
     swap(stack, BackendBase, "claim", claim)
 
@@ -125,7 +125,7 @@ def _(stack: contextlib.ExitStack) -> None:
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
-            owner = own(place(ticket, fence))
+            owner = own(ownership(ticket, fence))
             backend.hold(ticket, owner)
             return owner
         except (LockTimeout, CallTimeout):
@@ -138,7 +138,7 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, WaitQueue, "take_with", take)
 
 
-def place(ticket: Ticket, fence: int) -> Any:
+def ownership(ticket: Ticket, fence: int) -> Any:
     return Owned(ticket, fence)
 
 

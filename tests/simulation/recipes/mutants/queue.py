@@ -276,7 +276,7 @@ def at_every_step(fault: str, client: int, shape: Shape, lateness: int = 0) -> C
 )
 def _(stack: contextlib.ExitStack) -> None:
     async def settle(self: Claim, ops: Any, deadline: float | None, *, deletes: bool = False) -> bool:
-        then = (Delete(self.place.ticket.key), Delete(self.requeuer.keys.taken_key(self.entry.job)), *ops)
+        then = (Delete(self.ownership.ticket.key), Delete(self.requeuer.keys.taken_key(self.entry.job)), *ops)
         await Retrier(self.backend, deadline).txn(Txn(then=then))
         return True
 

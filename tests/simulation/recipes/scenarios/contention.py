@@ -222,7 +222,7 @@ class Contention(Scenario):
         for guard in self.guards.values():
             client = self.world.clients[(guard.lease >> 32) - 1]
             if guard._expires_at < self.world.clock.now() and not (client.stopped or client.closing or client.crashed):
-                tickets: list[Any] = [each.ticket for each in guard._places()]
+                tickets: list[Any] = [each.ticket for each in guard._ownerships()]
                 if any(ticket.owner is TicketOwner.GUARD for ticket in tickets):
                     raise Violation(f"{guard!r} is overdue and keeps a key")
 

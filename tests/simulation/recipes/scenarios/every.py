@@ -130,7 +130,7 @@ class EveryScenario(Contention):
             if event.kind is EventKind.DELETE or not event.item.key.startswith(RUNS):
                 continue
             run = parse_run(event.item)
-            place = EveryKeys(NAME).queue + b"/" + run.place.encode()
+            place = EveryKeys(NAME).queue + b"/" + run.contender.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
             if run.outcome is not RunOutcome.RUNNING:

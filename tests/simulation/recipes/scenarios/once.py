@@ -134,7 +134,7 @@ class OnceScenario(Contention):
             before, run = self._recorded, parse_run(event.item)
             if before is not None and before.outcome is RunOutcome.DONE and run.fence != before.fence:
                 raise Violation("it was begun again, or ended, after it was done")
-            place = LINE + b"/" + run.place.encode()
+            place = LINE + b"/" + run.contender.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
             if run.outcome is RunOutcome.RUNNING and before is not None and before.fence == run.fence:
