@@ -29,7 +29,7 @@ from coord._core.keys import as_text, to_bytes
 from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.signals import exit_on_sigterm
-from coord._core.subtasks import async_call_in_subtask
+from coord._core.subtasks import async_call_in_subtask, ended_itself
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -47,7 +47,6 @@ from coord.errors import (
 from coord.ops import Delete, Get, Order, Target, Txn
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
-from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import all_of, is_contender

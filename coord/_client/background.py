@@ -29,7 +29,7 @@ from coord._core.durations import Duration, Timeout, timeout_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
-from coord._core.subtasks import calling_task
+from coord._core.subtasks import calling_task, ended_itself
 from coord._core.waiting import Mailbox, OneShotEvent, join
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
@@ -359,7 +359,9 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
                     answer = callback(event)
                     if inspect.isawaitable(answer):
                         await answer
-                except Exception:
+                except BaseException as error:
+                    if not ended_itself(error):
+                        raise
                     logger.exception("a health listener failed")
         finally:
             remove()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -15,13 +16,39 @@ from coord._core.callables import async_call, call
 
 logger = logging.getLogger("coord.background")
 
-_parents: Final[dict[asyncio.Task[Any] | None, asyncio.Task[Any]]] = {}
+_parents: Final[dict[asyncio.Task[Any], asyncio.Task[Any]]] = {}
 
 
 def calling_task() -> asyncio.Task[Any] | None:
-    """Return the current task or, if it is a subtask, the task that waits for it."""
+    """Return the current task or, if it is a subtask, the outermost task that waits for it."""
     task = asyncio.current_task()
-    return _parents.get(task, task)
+    while task is not None and task in _parents:
+        task = _parents[task]
+    return task
+
+
+def is_calling(task: asyncio.Task[Any]) -> bool:
+    """Return whether `task` is the current task, or waits for it as a subtask."""
+    current = asyncio.current_task()
+    while current is not None and current is not task:
+        current = _parents.get(current)
+    return current is task
+
+
+def ended_itself(error: BaseException) -> bool:
+    """Return whether `error` should fail only one call of a user function rather than the loop that calls it.
+
+    This includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            return True  # raised in blocking code by an event loop that has stopped
+        return task is not None and not task.cancelling()
+    if isinstance(error, SystemExit):
+        return threading.current_thread() is not threading.main_thread()
+    return isinstance(error, Exception)
 
 
 def call_in_subtask(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

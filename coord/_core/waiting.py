@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from coord._core import clock
+from coord._core.subtasks import calling_task
 from coord._system.clock import LONGEST_WAIT
 
 P = ParamSpec("P")
@@ -174,9 +175,9 @@ def caller() -> object:
 
 
 def async_caller() -> object:
-    """Return the current task, or None outside of one."""
+    """Return the current task, or None outside of one. A subtask counts as the task that waits for it."""
     try:
-        return asyncio.current_task()
+        return calling_task()
     except RuntimeError:
         return None
 

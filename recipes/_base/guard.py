@@ -30,7 +30,7 @@ from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
-from coord._core.subtasks import calling_task
+from coord._core.subtasks import is_calling
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
 from coord.ops import Compare
@@ -499,7 +499,7 @@ class AsyncBlockGuard(GuardBase):
             self._callback = asyncio.ensure_future(result)
 
     def _end_block(self) -> None:
-        if self._block is None or self._cancelled or self._block in (asyncio.current_task(), calling_task()):
+        if self._block is None or self._cancelled or is_calling(self._block):
             return
         self._cancelled = True
         self._interrupt()

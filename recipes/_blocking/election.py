@@ -18,10 +18,9 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
-from coord._core.subtasks import call_in_subtask
+from coord._core.subtasks import call_in_subtask, ended_itself
 from coord.errors import ClosedError, HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, client_deadline
-from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
 from coord.recipes._base.retry import grace_period_end, retry_forever

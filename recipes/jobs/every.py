@@ -33,7 +33,6 @@ from coord._core.keys import as_text
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.signals import exit_on_sigterm
-from coord._core.subtasks import async_call_in_subtask
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, LeaseLost, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn, missing, unchanged
@@ -554,7 +553,7 @@ class AsyncEvery(Named):
         @async_as_coroutine
         async def body(held: AsyncGuard, run: JobRun) -> JobRun:
             arguments = {} if self._guard is None else {self._guard: held}
-            error = await async_try_call(async_call_in_subtask, function, **arguments)
+            error = await async_try_call(function, **arguments)
             if error is None:
                 return run._done(time.time(), None)
             logger.error("a run of %r failed", self.name, exc_info=error)

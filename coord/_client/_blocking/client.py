@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -24,6 +25,7 @@ from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
 from coord._core import fork
 from coord._core.builder import TxnBuilder
+from coord._core.callables import check_callback
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
@@ -43,6 +45,7 @@ from coord._core.model import (
 from coord._core.ops import span
 from coord._core.process_key import PROCESSES
 from coord._core.shared_leases import forget_shared_leases, shared_lease
+from coord._core.subtasks import call_in_subtask
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._wire.watch import WatchSpec
@@ -405,9 +408,12 @@ class Client(ClientBase, Recipes):
             A function that removes the callback.
 
         Raises:
+            UsageError: If a blocking client is given a coroutine function.
             ClosedError: If the client was closed.
         """
-        return self._background(health_listener(self._history.monitor, callback), name="listener").end
+        check_callback(callback)
+        notify = partial(call_in_subtask, callback)
+        return self._background(health_listener(self._history.monitor, notify), name="listener").end
 
     # --- the history
 

@@ -6,15 +6,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coord._core.callables import call
-from coord.recipes._base.failures import ended_itself
+from coord._core.subtasks import call_in_subtask, ended_itself
 
 
 def try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
     """Call a user callback, if any, and return the exception that it raised. Shutdown exceptions propagate."""
     try:
         if callback is not None:
-            call(callback, *args, **kwargs)
+            call_in_subtask(callback, *args, **kwargs)
     except BaseException as error:
         if not ended_itself(error):
             raise

@@ -15,7 +15,6 @@ from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
-from coord._core.subtasks import call_in_subtask
 from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.ops import Delete, Txn
@@ -170,7 +169,7 @@ class Every(Named):
         @as_coroutine
         def body(held: Guard, run: JobRun) -> JobRun:
             arguments = {} if self._guard is None else {self._guard: held}
-            error = try_call(call_in_subtask, function, **arguments)
+            error = try_call(function, **arguments)
             if error is None:
                 return run._done(time.time(), None)
             logger.error("a run of %r failed", self.name, exc_info=error)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from coord import Client
+from coord import Client, aio
 from coord._client.client import AsyncClient
 from coord._client.connection.health import SUSPENDED_SECONDS, HealthMonitor
 from coord._core.model import ConnectionState, Health
@@ -141,6 +141,33 @@ def test_a_listener_runs_in_a_thread_of_its_own(caplog: pytest.LogCaptureFixture
 def until_ended(client: Any) -> None:
     for handle in client._tasks._handles:
         handle.wait(timeout=PATIENCE)
+
+
+def test_a_listener_ends_when_it_is_removed_and_only_then() -> None:
+    async def main() -> None:
+        calls: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+
+        async def listener(_: Health) -> None:
+            calls.put_nowait(work := asyncio.get_running_loop().create_future())
+            try:
+                await work
+            finally:
+                if removed:
+                    raise ConnectionError("the cleanup failed")
+
+        removed = False
+        async with asyncio.timeout(PATIENCE), aio.connect("memory://") as client:
+            remove = client.add_listener(listener)
+            [handle] = client._tasks._handles
+            suspend(client._history.monitor)
+            (await calls.get()).cancel()
+            client._history.monitor.answered(9, "a:1")
+            await calls.get()
+            removed = True
+            remove()
+            await handle.wait()
+
+    asyncio.run(main())
 
 
 def test_a_listener_runs_on_the_loop() -> None:

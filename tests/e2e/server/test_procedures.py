@@ -235,7 +235,11 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     assert "in use" in survivor.shell(recover, status=1)
     survivor.kill()
     assert re.search(r"term \d+, index \d+.*--yes", survivor.shell(recover, status=2), re.S)
+    backup = survivor.data_dir / "recovered" / "backup.db"
+    backup.parent.mkdir()
+    backup.touch()
     survivor.shell(f"{recover} --yes")
+    assert backup.exists()
     assert list(survivor.data_dir.glob("member.before-*/wal/*.wal"))
     start(three)
     with three[1].connect() as client:

@@ -86,3 +86,45 @@ def test_a_function_that_resigns_is_not_cancelled() -> None:
             await asyncio.wait_for(finished.wait(), 20)
 
     asyncio.run(program())
+
+
+def test_a_function_can_reenter_a_lock_that_its_caller_holds() -> None:
+    async def program() -> None:
+        async with asyncio.timeout(20), coord.aio.connect("memory://") as client:
+            lock = client.rlock("state")
+
+            async def inner(_: object) -> str:
+                async with lock:
+                    return "done"
+
+            async def outer(_: object) -> str:
+                return await client.election("inner").leader_only(inner).run()
+
+            async with lock:
+                assert await client.election("outer").leader_only(outer).run() == "done"
+
+    asyncio.run(program())
+
+
+def test_cancellations_inside_on_change_fail_only_one_call() -> None:
+    async def fail() -> None:
+        raise ConnectionError
+
+    async def program() -> None:
+        begun, repeated = asyncio.Event(), asyncio.Event()
+
+        async def on_change(_: object) -> None:
+            if begun.is_set():
+                repeated.set()
+                return
+            begun.set()
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            raise asyncio.CancelledError
+
+        async with coord.aio.connect("memory://") as client, client.config("app/", on_change=on_change) as config:
+            await config.update(color="red")
+            await asyncio.wait_for(repeated.wait(), 20)
+
+    asyncio.run(program())
