@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from coord._core.keys import prefix_end
 from coord._core.model import KeyValue
+from coord._core.process_key import PROCESSES
 from coord.errors import UsageError
 from coord.recipes._base.names import check_stable, check_text
 
@@ -101,6 +102,8 @@ def wait_queue_of(item: KeyValue) -> WaitQueueId | None:
     """Return the lock that a key belongs to, or None if it is not a contender."""
     head, _, tail = item.key.rpartition(b"/")
     if not head or not _has_contender_name(tail, item):
+        return None
+    if item.key.endswith(PROCESSES + tail):  # a process key is named after its lease too, in any namespace
         return None
     if not is_reserved(head):
         return WaitQueueId(head, b"")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, takewhile
@@ -17,6 +18,8 @@ from coord.recipes.locks.permits import count_admitted, parse_demand
 
 _KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}
 _MAX_VALUE_LENGTH: Final = 80
+_MAX_URL_LENGTH: Final = 4096
+_URL_PASSWORD: Final = re.compile(rb'(://[^:/@\s"]*):[^\s"]*@')
 
 _SENTENCES: Final = {  # for a lock, and for an election
     "waiting": ("{who} was already waiting for {what}", "{who} was already a candidate for {what}"),
@@ -159,7 +162,7 @@ class LockDecoder(Decoder):
         process = ProcessInfo(owner.host, owner.pid) if owner.client else self._leases.processes.get(item.lease)
         who = str(process or f"lease {item.lease:x}")
         if of.has_custom_value:
-            value = as_text(item.value[:_MAX_VALUE_LENGTH])
+            value = as_text(_URL_PASSWORD.sub(rb"\1@", item.value[:_MAX_URL_LENGTH])[:_MAX_VALUE_LENGTH])
             who = f"{value} on {process}" if process else value
         return new_event(
             revision,

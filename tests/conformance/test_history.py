@@ -103,6 +103,13 @@ def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Cli
     assert actions(history.select(name="b")) == [*held, "requested", "requested", "ended", "acquired", "acquired"]
 
 
+def test_a_waiter_that_leaves_with_the_holder_is_not_the_predecessor(client: coord.Client) -> None:
+    holder, waiter, _ = (join(client, "invoices") for _ in range(3))
+    client.txn().delete(holder).delete(waiter).commit()
+    events = client.history("invoices").events
+    assert events[-1].message.endswith(f"acquired invoices after {events[0].who}")
+
+
 def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
     named_lease(client)
     with client.election("scheduler").lead("first") as leader:
@@ -111,6 +118,18 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
     assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
     assert history.events[1].message == f"first on {ME} became the leader of scheduler"
     assert {(each.kind, each.pid, each.time) for each in history.events} == {("election", os.getpid(), None)}
+
+
+def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client) -> None:
+    join(client, "app/coord/processes", pid=1)
+    join(client, "app/invoices")
+    assert [each.name for each in client.lock_graph().locks] == ["app/invoices"]
+    assert not client.history("app/coord/processes").events
+
+
+def test_a_leader_is_named_without_the_password_of_its_url(client: coord.Client) -> None:
+    with client.election("primary").lead(f"postgres://app:{'p@ss' * 30}@db:5432/shop"):
+        assert client.history("primary").events[0].who.startswith("postgres://app@db:5432/shop")
 
 
 def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, other: coord.Client) -> None:
