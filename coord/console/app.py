@@ -219,12 +219,12 @@ class Console:
         """Render a page. During an outage it has its last data, marked as stale."""
         account, view = page.account, VIEWS[page.path]
         render = partial(self._render, request, f"{page.path or 'overview'}.html", page=page, session=session)
-        key = (page.target, page.values)
+        key = (page.target, page.values, *account.feed.ranges)
         try:
             await account.ready()
             variables, counts = await asyncio.gather(view(page), overview.counts(account))
         except CoordError as error:
-            if _status_of(error) != 503 or page.path == "cluster":
+            if _status_of(error) != 503 or page.path == "cluster" or not account.feed.ranges:
                 raise
             kept = account.pages.get(key)
             if kept is None and account.feed.revision:

@@ -15,7 +15,7 @@ from coord.console.lock_index import LockIndex
 from coord.console.masking import as_text, clip
 from coord.console.permissions import WriteAccess
 from coord.console.schemas import SCHEMAS, SchemaIndex
-from coord.errors import Compacted, CoordError, PermissionDenied
+from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
 from coord.types import Access, EventKind, WatchEvent
 
 SERVICES: Final = b"coord/services/"
@@ -59,7 +59,7 @@ class Feed:
     Attributes:
         revision: The latest revision that was seen.
         total: The number of events so far.
-        ranges: The watched key ranges.
+        ranges: The watched key ranges; none once the cluster has rejected the user.
         writable: The keys that the user may write.
         gap: The revision before which events were lost to compaction, or 0.
         error: The reason why the watch is not running.
@@ -99,6 +99,8 @@ class Feed:
                 backfill = 0
             except* CoordError as group:
                 self.error = group.exceptions[0] if isinstance(group.exceptions[0], CoordError) else None
+                if isinstance(self.error, AuthenticationFailed | PermissionDenied):
+                    self.ranges = []
                 self.started.set()
                 await asyncio.sleep(1)
             if self.total:

@@ -80,9 +80,10 @@ async def _from_store(
         return Past(problem=f"You may not read all keys of this history. {advice}")
     if replay.error is not None:
         return Past(problem=f"The replay failed: {replay.error}. Reload the page to try again.")
+    # It must be started even while the first replay is running, because later refreshes start none.
+    general = None if name is None or page.account.feed.restricted else await _replay(page, None)
     if (whole := replay.history) is None:
         return Past(percent=replay.percent)
-    general = None if name is None or page.account.feed.restricted else await _replay(page, None)
     everything = general.history if general else None
 
     def select() -> Past[T]:

@@ -142,3 +142,10 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
         finally:
             process.terminate()
         assert TOKEN not in printed + process.stdout.read()
+
+
+def test_nobody_can_log_in_under_a_made_up_name_without_authentication(store):
+    store.auth.add_user("ana", "password")
+    with mounted(store) as browser:
+        form = hidden_fields(loaded(browser, "keys")) | {"user": "ana", "password": "wrong"}
+        assert browser.post("login", data=form).status_code == 401

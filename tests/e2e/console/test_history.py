@@ -121,6 +121,7 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
         assert "Reload the page" in browser.get("lock?name=slow", headers=REFRESH).text
         assert not replays
         browser.get("lock?name=slow")
+        until(lambda: None in replays, "the history of everything is replayed too, for closer bounds")
         loaded(browser, "history")
         hold_in_turn(store, "slow")
         paths = ("lock?name=slow", "history?since=1h")
@@ -176,6 +177,28 @@ def test_users_see_only_the_history_that_they_may_read(store, tmp_path):
         page = loaded(ana, "lock?name=ana/lock")
         assert ("web-1" in page, "Recording" in page) == (True, False)
         assert ana.get("queue-job?name=mail&id=1").status_code == 403
+
+
+def test_an_outage_does_not_restore_revoked_access(fresh_server, tmp_path):
+    server = fresh_server()
+    with coord.connect(server.endpoint) as store:
+        for user in ("root", "ana"):
+            store.auth.add_user(user, "password")
+            store.auth.add_role(user)
+            store.auth.grant_role(user, user)
+        store.auth.grant("ana", "", prefix=True, access=Access.READ)
+        contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
+        coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
+        store.auth.enable()
+        with mounted(store, history=tmp_path / "history.db") as ana:
+            ana.post("login", data=hidden_fields(ana.get("").text) | {"user": "ana", "password": "password"})
+            assert "hidden-host" in loaded(ana, "history")
+            with coord.connect(server.endpoint, user="root", password="password") as root:
+                root.auth.revoke("ana", "", prefix=True)
+            until(lambda: "no read permission" in ana.get("history").text, "the console has noticed")
+            server.kill()
+            until(lambda: ana.get("history").status_code != 403, "the outage is noticed")
+            assert "hidden-host" not in ana.get("history").text
 
 
 def test_a_timeline_separates_what_is_certain_from_what_is_possible():
