@@ -64,7 +64,7 @@ def test_waits_that_time_out_report_the_cause(backend: BlockingBackend) -> None:
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(backend.session(10, deadline=backend.now() + 1))
     watch = backend.watch([WatchTarget(b"k")], from_revision=1)
-    until(backend._hub.trouble, "the stream could not be opened")
+    until(backend._hub.last_error, "the stream could not be opened")
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(watch.next(deadline=backend.now() + LONG))
     with pytest.raises(CallTimeout, match=refused):

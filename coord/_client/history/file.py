@@ -16,6 +16,7 @@ from coord._client.history.result import CONTENDED, ENDINGS, EventHistory
 from coord._core.durations import Duration, seconds
 from coord._core.keys import as_text
 from coord._core.validation import check_int
+from coord._system.files import open_private
 from coord.errors import UsageError
 from coord.recipes._base.events import HistoryEvent
 
@@ -147,7 +148,7 @@ class HistoryFile:
         keep = seconds(retention, "retention")
         check_int(max_size, "max_size", minimum=MIN_SIZE)
         with suppress(FileExistsError):
-            os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+            os.close(open_private(self._path, os.O_CREAT | os.O_EXCL))
         with self._open(create=True) as database:
 
             def append(part: EventHistory) -> None:

@@ -13,7 +13,7 @@ from tests.conftest import make_server
 from tests.e2e.support.stage import FACES
 from tests.support.servers import ROOT, ServerProcess
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(120), pytest.mark.usefixtures("process_keys")]
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,8 @@ async def role(stage):
     await asyncio.to_thread(together.wait)
     for _, leave, _ in held.values():
         await stage.do(leave())
-    assert not [item.name for item in (await stage.client.range("", prefix=True)).items if item.lease]
+    left = [item.name for item in (await stage.client.range("", prefix=True)).items if item.lease]
+    assert all(name.startswith("coord/processes/") for name in left), left
 
 threads = [threading.Thread(target=play, args=("asyncio", sys.argv[1], f"loop-{n}/", role)) for n in range(2)]
 for thread in threads:

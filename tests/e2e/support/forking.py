@@ -96,9 +96,10 @@ def main(method: str, api: str, endpoint: str, namespace: str) -> None:
 
 
 async def _seen(stage: Stage) -> tuple[Any, ...]:
-    """Return the leased keys, all leases, and this process's threads."""
+    """Return the leased keys of recipes, all leases, and this process's threads."""
     found = await stage.do(stage.client.range("", prefix=True))
-    keys = {item.name: (item.create_revision, item.mod_revision) for item in found.items if item.lease}
+    leased = [item for item in found.items if item.lease and not item.name.startswith("coord/processes/")]
+    keys = {item.name: (item.create_revision, item.mod_revision) for item in leased}
     leases = set(await stage.do(stage.client.lease.list()))
     return keys, leases, {thread.name for thread in threading.enumerate()}
 

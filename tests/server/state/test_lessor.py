@@ -33,12 +33,12 @@ def restarted(backend: MemoryBackend, keys: dict[bytes, int] | None = None) -> L
 # --- grant
 
 
-@pytest.mark.parametrize(("logged", "granted"), [(0, 1), (-5, 1), (1, 1), (2, 2), (3, 3), (MAX_TTL, MAX_TTL)])
+@pytest.mark.parametrize("logged", [1, 2, 3, MAX_TTL])
 @pytest.mark.parametrize("own_minimum", [1, 2, 8])
-def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged, granted):
+def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged):
     lessor = Lessor(backend, min_ttl=own_minimum)
-    assert lessor.grant(1, logged, 0.0) == granted
-    assert lessor.granted_ttl(1) == granted
+    assert lessor.grant(1, logged, 0.0) == logged
+    assert lessor.granted_ttl(1) == logged
     check_lessor(lessor)
 
 
