@@ -5,6 +5,8 @@ Requires the package ``testcontainers`` and a container engine.
 
 from __future__ import annotations
 
+import gc
+import warnings
 from contextlib import closing
 from types import TracebackType
 from typing import Self
@@ -22,6 +24,15 @@ IMAGE = "quay.io/coreos/etcd:v3.6.14"
 
 def engine_error() -> str | None:
     """Return why the container engine is unreachable, or None if it responds."""
+    with warnings.catch_warnings():
+        # docker leaks its socket if it cannot connect. With -W error, that would fail whichever test runs next.
+        warnings.simplefilter("ignore", ResourceWarning)
+        error = _ping_engine()
+        gc.collect()
+    return error
+
+
+def _ping_engine() -> str | None:
     try:
         with closing(DockerClient().client) as engine:
             engine.ping()
