@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,6 +14,8 @@ from coord.console.cache import PATIENCE
 from coord.console.feed import Feed, KeyRange
 from coord.errors import CoordError
 from coord.types import EventHistory
+
+logger: Final = logging.getLogger("coord.console")
 
 MAX_REPLAYS: Final = 16
 MAX_EVENTS: Final = 200_000
@@ -34,7 +37,7 @@ class Replay:
     ranges: Sequence[KeyRange]
     history: EventHistory | None = None
     percent: int | None = None
-    error: CoordError | None = None
+    error: Exception | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
 
     def advance(self, done: int, total: int) -> None:
@@ -90,7 +93,9 @@ class Replays:
             replay.settled.set()
             async for part in self._client.follow_history(name, after=history.revision):
                 replay.history = history = history.extended(part, limit=MAX_EVENTS)
-        except CoordError as error:
+        except Exception as error:
+            if not isinstance(error, CoordError):
+                logger.exception("the replay of the history failed")
             replay.history, replay.error = None, error
             replay.settled.set()
 
