@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import signal
@@ -70,6 +71,12 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
         if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
             item.add_marker(pytest.mark.real_etcd)
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the test modules from garbage collection, which many tests run in loops."""
+    gc.collect()
+    gc.freeze()
 
 
 def make_server(kind: str, **options: object) -> ServerProcess:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -70,6 +71,8 @@ def python_files() -> tuple[Source, ...]:
         if path.suffix == ".py":
             text = (ROOT / path).read_text()
             found.append(Source(path, module_name(path), text, ast.parse(text, str(path))))
+    gc.collect()
+    gc.freeze()  # every later collection would scan these millions of nodes
     return tuple(found)
 
 

@@ -95,7 +95,8 @@ class Asking:
 
     @property
     def said(self) -> list[str]:
-        return [record.getMessage() for record in self._caplog.records]
+        # A client that an earlier test left open can log its own outage at any time.
+        return [message for message in self._caplog.messages if "a:1" in message]
 
 
 @pytest.fixture

@@ -133,7 +133,7 @@ def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> None:
     machine, backend = filled()
     for lease in range(2, KEYS + 1):
-        machine.grant(lease)
+        machine.sm.lessor.grant(lease, 60, 0.0)  # `machine.grant` would check all invariants each time
     keys, leases = pb.LeaseTimeToLiveRequest(ID=1, keys=True), partial(machine.sm.lease_leases, Envelope())
     assert len(list(backend.pauses(machine.sm.lease_time_to_live(keys)))) >= KEYS // STEP
     assert len(list(backend.pauses(leases()))) >= KEYS // STEP
