@@ -202,7 +202,7 @@ def protos(session: Session) -> None:
 def docs(session: Session) -> None:
     """Build the site into build/site, and fail on any warning."""
     install("test", "docs")
-    log = str(session.run("zensical", "build", "--strict", "--clean", silent=True))
+    log = str(session.run("python", "-m", "zensical", "build", "--strict", "--clean", silent=True))
     if re.search("^(griffe|mkdocstrings)", log, re.M):  # Zensical prints these warnings, but does not count them
         session.error(log)
     pytest(session, "tests/e2e/docs")
@@ -362,7 +362,7 @@ def hooks(session: Session) -> None:
 def serve_docs(session: Session) -> None:
     """Serve the site at http://127.0.0.1:8000, and rebuild it on changes."""
     install("docs")
-    session.run("zensical", "serve")
+    session.run("python", "-m", "zensical", "serve")
 
 
 @nox.session
