@@ -29,8 +29,6 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
-TTL = 2
-
 NGINX = """
 daemon off;
 master_process off;
@@ -159,15 +157,15 @@ def proxied(proxy: str, server: ServerProcess, home: Path) -> Iterator[str]:
         print((home / "log").read_text(errors="replace")[-5000:])
 
 
-async def use(stage: Stage, name: str, direct: coord.Client) -> None:
+async def use(stage: Stage, name: str, direct: coord.Client, ttl: int) -> None:
     """Hold a lock and a registration for longer than their TTL while watching a configuration."""
     client = stage.client
-    held = await stage.do(client.lock(name, ttl=TTL).acquire())
-    await stage.enter(client.register(name, "10.0.0.1:80", ttl=TTL))
+    held = await stage.do(client.lock(name, ttl=ttl).acquire())
+    await stage.enter(client.register(name, "10.0.0.1:80", ttl=ttl))
     found = await stage.next(stage.iter(client.discover(name).changes()))
     assert found.instance.address == "10.0.0.1:80"
     changes = stage.iter(client.config(name).changes())
-    for step in range(2 * TTL):
+    for step in range(ttl + 2):
         direct.put(f"{name}/step", str(step))
         while (await stage.next(changes)).new.get("step") != step:
             pass
@@ -182,9 +180,12 @@ async def use(stage: Stage, name: str, direct: coord.Client) -> None:
     [("etcd", ETCD), ("grpc-proxy", ETCD), *((each, "bundled") for each in ("etcd", "gateway", *CONFIGURED))],
 )
 def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path: Path) -> None:
+    ttl = 6 if proxy == "etcd" else 2  # etcd's proxy delays a renewal by up to a third of the TTL plus 0.5 s
     with make_server(kind) as server, proxied(proxy, server.start(), tmp_path) as url:
         with coord.connect(server.endpoint) as direct, ThreadPoolExecutor() as threads:
-            both = [threads.submit(play, each, url, "", partial(use, name=each, direct=direct)) for each in FACES]
+            both = [
+                threads.submit(play, each, url, "", partial(use, name=each, direct=direct, ttl=ttl)) for each in FACES
+            ]
         for each in both:
             each.result()
 

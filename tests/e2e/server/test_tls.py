@@ -94,7 +94,7 @@ def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path:
 def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     server.start(flags=["--auto-tls", "--self-signed-cert-validity=3"])
     cert = server.data_dir / "fixtures" / "client" / "cert.pem"
-    until(cert.with_name("ca.pem").exists, "the file that is written after the certificate", 30)
+    until(cert.with_name("key.pem").exists, "the file that is written after the certificate", 30)
     until(lambda: is_served(server, cert), "the server to answer", 30)
     expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     assert round((expiry - datetime.now(UTC)).days / 365) == 3
