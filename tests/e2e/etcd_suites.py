@@ -82,6 +82,7 @@ FAILING = {
     ),
     "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
     "It founds a cluster with two of its three members.": "TestEtcdPeerNameAuth",
+    "It expects the cluster and member IDs that etcd derives from the peer URLs.": "TestCtlV3GetFormat",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
 """Known failures, which are counted as such. Maps reasons to name patterns."""
