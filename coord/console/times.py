@@ -26,7 +26,7 @@ class Bounds(NamedTuple):
 
 
 def bounds_of(event: HistoryEvent) -> Bounds:
-    """Return the bounds of an event. Clients write the times, so they can be any number."""
+    """Return an event's earliest and latest time. Clients write these, so implausible ones count as unknown."""
     earliest, latest = event.earliest or 0, event.latest or 0
     return Bounds(earliest if 0 < earliest < _YEAR_3000 else -math.inf, latest if 0 < latest < _YEAR_3000 else math.inf)
 

@@ -14,7 +14,7 @@ from coord.recipes.queue.listing import read_contents
 from coord.recipes.queue.storage import QueueKeys, parse_stored
 
 RECHECK_SECONDS: Final = 0.2
-"""A busy consumer is invisible between two jobs, so its absence is confirmed after this time."""
+"""The delay before a second check for consumers, because a busy one has no key between two jobs."""
 
 _MAX_PRIORITIES: Final = 256
 

@@ -335,9 +335,8 @@ class AsyncConnection(_AsyncOwner):
                 pool.drop_idle()
                 raise dialing.not_connected(failure, until, dialing.DEAD_SERVER) from failure
             if isinstance(answer, Status) and answer.code == statuses.UNAVAILABLE and answer != error_mapping.NOT_TAKEN:
-                raise TransportError(
-                    error_mapping.unreached(answer.text), sent=False
-                )  # from a proxy that cannot reach the server
+                # This comes from a proxy that cannot reach the server.
+                raise TransportError(error_mapping.unreached(answer.text), sent=False)
         self.core.worked(pool)
 
     async def _exchange(
@@ -355,9 +354,8 @@ class AsyncConnection(_AsyncOwner):
         message, sent_at = request.SerializeToString(), now()
         try:
             answer = await ask(method.path, message, until, token)
-            if (
-                answer is error_mapping.NOT_TAKEN
-            ):  # the server closed the connection first, for example at a request limit
+            if answer is error_mapping.NOT_TAKEN:
+                # The server closed the connection first, for example at a request limit.
                 answer = await ask(method.path, message, until, token)
         except TransportError as failure:
             pool.ready = False

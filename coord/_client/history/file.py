@@ -27,7 +27,7 @@ MIN_SIZE: Final = 100_000
 
 _APPLICATION_ID: Final = int.from_bytes(b"cohi")
 _FORMAT: Final = 1
-_BUSY_SECONDS: Final = 600.0  # the recorder waits while somebody searches a large file
+_BUSY_SECONDS: Final = 600.0  # the recorder waits while another process searches a large file
 
 _SCHEMA: Final = f"""
 PRAGMA auto_vacuum = FULL;

@@ -77,7 +77,7 @@ class Scope:
     async def oldest_readable(self, revision: int, current: int) -> int:
         """Return `revision`, or the revision of the last compaction if that is later.
 
-        A watch would report it at once, but would also make etcd start a replay.
+        A watch would report it immediately, but would also make etcd start a replay.
         """
         if await self._is_kept(revision):
             return revision
