@@ -19,7 +19,7 @@ import math
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -65,25 +65,25 @@ class Rate(NamedTuple):
         return math.ceil(min(self.burst / self.per_second, LONGEST) * SECOND)
 
 
-class BucketState(NamedTuple):
-    """The number of tokens at the time `clock`, in Unix microseconds."""
+BucketState: TypeAlias = tuple[float, int]
+"""The number of tokens, and the bucket's clock in Unix microseconds.
 
-    tokens: float
-    clock: int
+Each call replays the changes of all competing callers, and creating named tuples would double the cost of that.
+"""
 
 
 def refilled(state: BucketState, rate: Rate, now: int) -> BucketState:
     """Return the state at `now`. Counting tokens, rather than time, ensures that a changed rate gains none."""
-    tokens, clock = state
+    (tokens, clock), (per_second, burst) = state, rate
     if now > clock:
-        tokens, clock = tokens + (now - clock) * rate.per_second / SECOND, now
-    return BucketState(min(tokens, rate.burst), clock)
+        tokens, clock = tokens + (now - clock) * per_second / SECOND, now
+    return tokens if tokens < burst else burst, clock
 
 
 def taken(state: BucketState, tokens: int, rate: Rate, now: int, reserve: float = 0.0) -> BucketState | None:
     """Return the state after taking tokens at `now`, or None if fewer than `reserve` would remain."""
     available, clock = refilled(state, rate, now)
-    return BucketState(available - tokens, clock) if available + ROUNDING >= tokens + reserve else None
+    return (available - tokens, clock) if available + ROUNDING >= tokens + reserve else None
 
 
 @lru_cache(maxsize=256)
@@ -151,7 +151,8 @@ class TokenBucket(ChangeLog[BucketState]):
     async def available(self, deadline: float | None) -> float:
         """Return the number of tokens currently available."""
         snapshot, now = await self.read(deadline), self.now()
-        return max(0.0, refilled(self._current(snapshot.state_at(now), now), self._rate, now).tokens)
+        tokens, _ = refilled(self._current(snapshot.state_at(now), now), self._rate, now)
+        return max(0.0, tokens)
 
     def _reserve(self, tokens: int, waited: float, options: AcquireOptions) -> float:
         """A caller with a deadline needs none, because its last request is allowed to finish."""
@@ -177,17 +178,18 @@ class TokenBucket(ChangeLog[BucketState]):
         return WaitTimeout(f"rate limit {name!r} exceeded; retry in {delay:.3f} s", name=name, retry_after=delay)
 
     def _current(self, state: BucketState | None, now: int) -> BucketState:
-        return BucketState(self._rate.burst, now) if state is None else self._corrected(state, now)
+        return (self._rate.burst, now) if state is None else self._corrected(state, now)
 
     def _corrected(self, state: BucketState, now: int) -> BucketState:
-        if state.clock - now <= MAX_CLOCK_LEAD:
+        tokens, clock = state
+        if clock - now <= MAX_CLOCK_LEAD:
             return state
-        _warn_clock_lead(self._name, state.clock, self._wall_clock)
-        return state._replace(clock=now)
+        _warn_clock_lead(self._name, clock, self._wall_clock)
+        return tokens, now
 
     def _parse(self, value: bytes) -> BucketState:
         tokens, clock = value.split(b" ")
-        return BucketState(float(tokens), int(clock))
+        return float(tokens), int(clock)
 
     def _encode(self, state: BucketState) -> bytes:
         return b"%r %d" % state

@@ -40,6 +40,8 @@ _OPERAND = {
     Attribute.LEASE: "lease",
 }
 
+_new = tuple.__new__  # the constructor of a named tuple is a Python function, and takes twice as long
+
 _NEWEST_FIRST = rpc_pb2.RangeRequest.DESCEND
 _BY_CREATION = rpc_pb2.RangeRequest.CREATE
 
@@ -134,8 +136,9 @@ def _fill_compare(request: rpc_pb2.Compare, op: Compare, namespace: bytes) -> No
 
 def _fill_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
     request.SetInParent()  # otherwise an empty nested transaction would be omitted
+    compares = request.compare
     for compare in op.compares:
-        _fill_compare(request.compare.add(), compare, namespace)
+        _fill_compare(compares.add(), compare, namespace)
     for ops, branch in ((op.then, request.success), (op.otherwise, request.failure)):
         for each in ops:
             _, field, fill = _FILL[type(each)]
@@ -153,7 +156,7 @@ _FILL: dict[type[Op], tuple[Callable[[], Any], str, Callable[[Any, Any, bytes], 
 
 def header(message: rpc_pb2.ResponseHeader) -> Header:
     """Convert the header of a response."""
-    return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
+    return _new(Header, (message.cluster_id, message.member_id, message.revision, message.raft_term))
 
 
 def key_value(message: mvcc_pb2.KeyValue, namespace: bytes = b"") -> KeyValue:
@@ -172,13 +175,16 @@ def key_values(messages: Iterable[mvcc_pb2.KeyValue], namespace: bytes = b"") ->
     """Convert several keys and remove their namespace."""
     strip = len(namespace)
     return tuple(
-        [KeyValue(m.key[strip:], m.value, m.create_revision, m.mod_revision, m.version, m.lease) for m in messages]
+        [
+            _new(KeyValue, (m.key[strip:], m.value, m.create_revision, m.mod_revision, m.version, m.lease))
+            for m in messages
+        ]
     )
 
 
 def range_result(message: rpc_pb2.RangeResponse, namespace: bytes = b"") -> RangeResult:
     """Convert the response to a read."""
-    items = key_values(message.kvs, namespace) if message.kvs else ()
+    items = key_values(kvs[:], namespace) if (kvs := message.kvs) else ()
     return RangeResult(header(message.header), items, message.more, message.count)
 
 
@@ -190,7 +196,8 @@ def put_result(message: rpc_pb2.PutResponse, namespace: bytes = b"") -> PutResul
 
 def delete_result(message: rpc_pb2.DeleteRangeResponse, namespace: bytes = b"") -> DeleteResult:
     """Convert the response to a deletion."""
-    return DeleteResult(header(message.header), message.deleted, key_values(message.prev_kvs, namespace))
+    previous = key_values(kvs, namespace) if (kvs := message.prev_kvs) else ()
+    return DeleteResult(header(message.header), message.deleted, previous)
 
 
 def txn_result(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> TxnResult:
@@ -200,7 +207,7 @@ def txn_result(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> TxnResul
         RequestError: If a result is empty.
     """
     results: list[Result] = []
-    for each in message.responses:
+    for each in message.responses[:]:  # three times as fast as iterating over the field
         kind = each.WhichOneof("response")
         if kind is None:
             raise RequestError("the response to a transaction contains an empty result")

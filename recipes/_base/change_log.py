@@ -18,6 +18,7 @@ from __future__ import annotations
 import itertools
 import math
 from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -132,6 +133,7 @@ class _ClientState:
 _clients: Final = BackendLocal(_ClientState)
 _UNKNOWN: Final = "the update may or may not have been applied"
 _by_revision: Final = attrgetter("mod_revision")
+_key: Final = attrgetter("key")
 
 
 class ChangeLog(ABC, Generic[S]):
@@ -297,10 +299,15 @@ class ChangeLog(ABC, Generic[S]):
         if period is not None:
             ttl = (period.end + period.linger - attempt.now) / SECOND
             lease = await self._lease((self._key, key), ttl, retrier)
-        append = self._append(attempt, key, lease)
+        append, base = self._append(attempt, key, lease), self._base(attempt, lease)
+        if append and not base:
+            # As above. Without the nested transaction, it costs a sixth less.
+            flat = Txn((receipt.unchanged, *append.compares), (*append.then, self._read_all, count))
+            if response := await self._resolve(flat, retrier):
+                return self._snapshot(response.range(-2), response.header.revision, seen)
         then = (self._read_all, count) if append is None else (append, self._read_all, count)
         request = Txn((receipt.unchanged,), then, (Get(count.key),))
-        if base := self._base(attempt, lease):
+        if base:
             writes = (base, count, Delete(self._changes, self._end)) if seen.changes else (base, count)
             request = Txn((*request.compares, *self._unchanged(attempt)), writes, (request,))
         response = await self._resolve(request, retrier)
@@ -378,14 +385,15 @@ class ChangeLog(ABC, Generic[S]):
     def _unused_key(self, seen: Snapshot[S], receipt: Receipt) -> bytes:
         """Return a key for a change. Keys are reused, because etcd visits deleted ones until it is compacted."""
         prefix = self._changes + receipt.ticket.key.rpartition(b"/")[2]
-        pending = {item.key for item in seen.changes}
+        pending = set(map(_key, seen.changes))
         return next(key for slot in itertools.count() if (key := b"%s-%x" % (prefix, slot)) not in pending)
 
     async def _fold_if_due(self, seen: Snapshot[S]) -> None:
         """Fold the changes if it is the turn of the caller that appended the last one."""
         assert seen.base is not None
         since = seen.base.mod_revision
-        if sum([item.mod_revision > since for item in seen.changes]) % FOLD_AGAIN_EVERY != self.fold_after:
+        appended = len(seen.changes) - bisect_right(seen.changes, since, key=_by_revision)
+        if appended % FOLD_AGAIN_EVERY != self.fold_after:
             return
         if len(seen.changes) > FOLD_MAX:
             oldest = seen.changes[:FOLD_MAX]
@@ -408,7 +416,7 @@ class ChangeLog(ABC, Generic[S]):
 
     def _snapshot(self, keys: RangeResult, revision: int = 0, last: Snapshot[S] | None = None) -> Snapshot[S]:
         """Replay the keys at `revision`. After a write, `last` is the snapshot that it was based on."""
-        alone = last is None or all(not last.revision < item.mod_revision < revision for item in keys.items)
+        alone = last is None or not any(last.revision < item.mod_revision < revision for item in keys.items)
         return self._snapshot_of(keys.items, revision or keys.header.revision, alone=alone)
 
     def _snapshot_of(self, items: Sequence[KeyValue], revision: int, *, alone: bool = True) -> Snapshot[S]:

@@ -18,9 +18,12 @@ million levels deep.
 """
 
 
+_COMPACT: Final = json.JSONEncoder(separators=(",", ":"))  # with options, `json.dumps` creates one for each call
+
+
 def encode_json(value: object, **options: Any) -> bytes:
     """Encode a value as compact JSON."""
-    return json.dumps(value, separators=(",", ":"), **options).encode()
+    return (json.dumps(value, separators=(",", ":"), **options) if options else _COMPACT.encode(value)).encode()
 
 
 def none_if_invalid(parse: Callable[P, T]) -> Callable[P, T | None]:

@@ -72,7 +72,8 @@ class Consumer:
         retrier, cursor = options.retrier(self._backend, session), self._cursor(session)
         ticket = self._backend.ticket(session, self._keys.claims)
         try:
-            claim = await self._take_available(ticket, cursor, cursor.page, retrier)
+            page = cursor.page if cursor.is_fresh(self._backend.now()) else None
+            claim = await self._take_available(ticket, cursor, page, retrier)
             if not isinstance(claim, Claim):
                 if not options.wait:
                     raise WaitTimeout("the call would block")
@@ -140,8 +141,8 @@ class Consumer:
         position = cursor.choose(page, ticket.key, self._backend.now())
         job = cursor.pending = page.first_jobs[position]
         request = self._head.take_txn(ticket.key, ticket.session.lease, page, job)
-        if contended := cursor.spread > 1:  # a page in the response saves a request, but only if the claim fails
-            request = request._replace(otherwise=(*request.otherwise, *self._head.read_ops()))
+        if contended := cursor.spread > 1:  # jobs in the response save a request, but only if the claim fails
+            request = request._replace(otherwise=(*request.otherwise, self._head.read_jobs()))
         result = await retrier.claim(ticket, request)
         if result.succeeded:
             cursor.won(page, position)
@@ -153,7 +154,11 @@ class Consumer:
         cursor.pending = None
         if not result.range(1).count:
             cursor.lost(page)
-        return self._head.parse_page(result) if contended else await self._head.read(retrier)
+            if contended and cursor.is_fresh(self._backend.now()):
+                page = cursor.page = self._head.with_jobs(page, result)
+                if page.first_jobs:
+                    return page
+        return await self._head.read(retrier)
 
     async def _recover_claim(self, ticket: Ticket, result: TxnResult, retrier: Retrier) -> Claim | None:
         """Return the claim that an earlier request created, if its response was lost."""

@@ -1,14 +1,16 @@
 """What a consumer remembers between takes, and how it chooses the next job.
 
 A consumer works through a cached page in order, one job per transaction. Consumers that all go for the first job would
-mostly conflict, so one that has lost a race chooses at random among the first 2, 4, ... jobs of the highest priority.
-The choice narrows again when the conflicts stop.
+mostly conflict, so one that has lost a race chooses at random among the first 4, 16 or 32 jobs of the highest
+priority. The choice narrows again when the conflicts stop.
 """
 
 from __future__ import annotations
 
 import random
+from bisect import bisect_right
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from coord._core.backend import Session
@@ -43,6 +45,7 @@ class Cursor:
     spread: int = 1
     pending: ReadyJob | None = None
     _read_at: float = 0.0
+    _used_at: float = 0.0
     _wins: int = 0
     _skipped: ReadyJob | None = None
     _skips: int = 0
@@ -50,18 +53,23 @@ class Cursor:
 
     def is_current(self, session: Session, now: float) -> bool:
         """Return whether the cursor may be used for another take."""
-        return session is self.session and now - self._read_at <= MAX_PAGE_AGE
+        return session is self.session and now - self._used_at <= MAX_PAGE_AGE
+
+    def is_fresh(self, now: float) -> bool:
+        """Return whether the page may still be used."""
+        return now - self._read_at <= MAX_PAGE_AGE
 
     def choose(self, page: HeadPage, seed: bytes, now: float) -> int:
         """Return the position of the job to claim. `seed` must differ between consumers."""
+        self._used_at = now
         if page is not self.page:
             self._read_at = now
         first = page.first_jobs[0]
         if self.spread == 1 or (first == self._skipped and self._skips >= MAX_SKIPS):
             return 0
         self._random = self._random or random.Random(seed)
-        peers = sum(job.entry.priority == first.entry.priority for job in page.first_jobs[: self.spread])
-        return self._random.randrange(peers)
+        peers = bisect_right(page.first_jobs, first.entry.priority, key=attrgetter("entry.priority"))
+        return self._random.randrange(min(peers, self.spread))
 
     def won(self, page: HeadPage, position: int) -> None:
         """Record that the job at `position` was claimed."""
@@ -80,4 +88,4 @@ class Cursor:
         On a cached page, that alone is no sign of a race: the job may have been purged or taken long ago.
         """
         if page is not self.page or self.spread > 1:
-            self.spread, self._wins = min(MAX_SPREAD, 2 * self.spread), 0
+            self.spread, self._wins = min(MAX_SPREAD, 4 * self.spread), 0

@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import os
 import socket
+from bisect import bisect_left
 from functools import lru_cache
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coord._core.model import KeyValue, RangeResult, TxnResult
@@ -25,6 +27,8 @@ from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate
 from coord.recipes.queue.storage import QueueEntry, QueueKeys, parse_ready
+
+_sort_key: Final = attrgetter("entry.sort_key")
 
 
 class ReadyJob(NamedTuple):
@@ -90,18 +94,30 @@ class QueueHead:
         self._gate = gate
         self._host = socket.gethostname()
         self.gate_keys: Final = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
-
-    def read_ops(self, limit: int = 0) -> tuple[Op, ...]:
-        """Return the operations that read a page. `parse_page` expects them at the end of a transaction."""
-        keys = self.keys
-        return (
-            Get(*all_of(keys.ready), limit=limit or self.page_size),
+        self._read_state = (
             Get(*all_of(keys.taken_jobs), count_only=True),
             Get(*all_of(keys.claims + b"/"), count_only=True),
             Get(*all_of(keys.delayed), limit=1, keys_only=True),
             Get(keys.returned, keys_only=True),
             *map(Get, self.gate_keys),
         )
+
+    def read_ops(self, limit: int = 0) -> tuple[Op, ...]:
+        """Return the operations that read a page. `parse_page` expects them at the end of a transaction."""
+        return (self.read_jobs(limit), *self._read_state)
+
+    def read_jobs(self, limit: int = 0) -> Get:
+        """Return the operation that reads only the jobs of a page."""
+        return Get(*all_of(self.keys.ready), limit=limit or self.page_size)
+
+    def with_jobs(self, page: HeadPage, result: TxnResult) -> HeadPage:
+        """Replace the jobs of a page, given the response to a transaction that ends with `read_jobs`.
+
+        The rest of the page may be stale, as on any cached page. `take_txn` compares the parts that it relies on.
+        """
+        ready = result.range(-1)
+        jobs = _first_jobs(self.keys, ready)
+        return page._replace(revision=result.header.revision, first_jobs=jobs, more=ready.more, size=len(ready.items))
 
     def parse_page(self, result: TxnResult) -> HeadPage:
         """Parse the response to a transaction that ends with `read_ops`."""
@@ -184,15 +200,16 @@ class QueueHead:
 
 
 @lru_cache(maxsize=256)  # the pages that competing consumers read after each conflict mostly overlap
-def _ready_job(keys: QueueKeys, key: bytes, value: bytes, create_revision: int) -> ReadyJob | None:
-    entry = parse_ready(keys, KeyValue(key, value, create_revision=create_revision))
-    return None if entry is None else ReadyJob(entry, create_revision)
+def _ready_job(keys: QueueKeys, item: KeyValue) -> ReadyJob | None:
+    entry = parse_ready(keys, item)
+    return None if entry is None else ReadyJob(entry, item.create_revision)
 
 
 def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
     """Return the jobs that precede all jobs beyond the page, in order. See the module docstring."""
-    jobs = [job for item in ready.items if (job := _ready_job(keys, item.key, item.value, item.create_revision))]
+    jobs = [job for item in ready.items if (job := _ready_job(keys, item))]
+    ordered = sorted(jobs, key=_sort_key)
     if ready.more and jobs:
         last = jobs[-1].entry
-        jobs = [job for job in jobs if (job.entry.priority, job.entry.order) <= (last.priority, last.slot_revision)]
-    return tuple(sorted(jobs, key=lambda job: job.entry.sort_key))
+        del ordered[bisect_left(ordered, (last.priority, last.slot_revision + 1), key=_sort_key) :]
+    return tuple(ordered)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -13,6 +14,8 @@ from coord.recipes._base.records import PARSE_ERRORS, encode_json, none_if_inval
 from coord.recipes.queue.failure import KEPT_FAILURES, JobFailure
 
 DEFAULT_PRIORITY: Final = 100
+
+_SLOT: Final = re.compile("([0-9a-f]{2})/([0-9a-f]{16})-(.+)", re.DOTALL)
 
 
 class QueueKeys:
@@ -152,20 +155,22 @@ class QueueEntry(NamedTuple):
         return encode_json({"slot": self.slot, **self.fields, **extra})
 
 
-def _parse(slot: str, fields: dict[str, Any]) -> QueueEntry | None:
-    priority, _, rest = slot.partition("/")
-    revision, _, job = rest.partition("-")
-    numbers = (int(fields.get(name, 0)) for name in ("order", "due", "tries", "interruptions", "failures"))
-    entry = QueueEntry(job, int(priority, 16), int(revision, 16), *numbers)
-    return entry if job and entry.slot == slot else None
+def _parse(slot: str, fields: dict[str, Any], order: int = 0) -> QueueEntry | None:
+    """Parse a job's slot and its stored fields. `order` applies if they specify none."""
+    if (match := _SLOT.fullmatch(slot)) is None:
+        return None
+    priority, revision, job = match.groups()
+    if fields == {}:  # a new job
+        return QueueEntry(job, int(priority, 16), int(revision, 16), order)
+    numbers = [int(fields.get(name, 0)) for name in ("due", "tries", "interruptions", "failures")]
+    return QueueEntry(job, int(priority, 16), int(revision, 16), int(fields.get("order") or order), *numbers)
 
 
 @none_if_invalid
 def parse_ready(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
     """Parse a key in ``ready/``; return None if it is not a job."""
     fields = json.loads(item.value) if item.value else {}
-    fields["order"] = fields.get("order") or item.create_revision
-    return _parse(item.key.removeprefix(keys.ready).decode("ascii"), fields)
+    return _parse(item.key.removeprefix(keys.ready).decode("ascii"), fields, item.create_revision)
 
 
 @none_if_invalid

@@ -9,7 +9,8 @@ Source: etcd server/etcdserver/txn/txn.go.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import operator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from coord.server.state import ranges
 from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.lessor import Lessor
 from coord.server.state.ranges import bounds
+from coord.server.state.validation import Operation, unpack
 
 
 def drop_reads(envelope: Envelope) -> None:
@@ -76,6 +78,14 @@ _COMPARED: Final = {
 }
 """For each comparison target, its position in a `Record` and the field that holds the operand."""
 
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+    Compare.EQUAL: operator.eq,
+    Compare.NOT_EQUAL: operator.ne,
+    Compare.GREATER: operator.gt,
+    Compare.LESS: operator.lt,
+}
+_INDEXED: Final = frozenset((Compare.CREATE, Compare.MOD, Compare.VERSION))
+
 _OPERATION_UNITS: Final = 4
 _DELETED_PER_STEP: Final = 250
 
@@ -102,8 +112,8 @@ class Transaction:
             Refused: If an operation on the chosen path is invalid. Nothing is written in that case.
         """
         path = yield from self._choose_path(request)
-        for operation in _flatten(path) if path.nested else path.operations:
-            self._check(operation)
+        for kind, operation in _flatten(path) if path.nested else path.operations:
+            self._check(kind, operation)
             if path.nested:  # a flat transaction has few operations, and yielding is costly
                 yield 1
         response = pb.TxnResponse()
@@ -132,13 +142,25 @@ class Transaction:
     def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
         succeeded, compares = True, request.compare[:]  # `coord.server.state.validation` explains the copies
         for compare in compares:
-            succeeded = succeeded and (yield from self._holds(compare))
-        path = _Path(succeeded, (request.success if succeeded else request.failure)[:], [])
-        for operation in path.operations:
-            if operation.HasField("request_txn"):
-                path.nested.append((yield from self._choose_path(operation.request_txn)))
+            holds = self._holds_in_index(compare)
+            if not ((yield from self._holds(compare)) if holds is None else holds):
+                succeeded = False
+                break
+        path = _Path(succeeded, unpack(request.success if succeeded else request.failure), [])
+        for kind, operation in path.operations:
+            if kind == "request_txn":
+                path.nested.append((yield from self._choose_path(operation)))
         yield 1 + len(compares) + len(path.operations)
         return path
+
+    def _holds_in_index(self, compare: pb.Compare) -> bool | None:
+        """Evaluate the usual comparison, of one key's revision or version. Return None for any other."""
+        store, target = self._store, compare.target
+        if target not in _INDEXED or compare.range_end or self._revision != store.read_revision:
+            return None
+        key, (position, field) = compare.key, _COMPARED[target]
+        current = store.index.metadata(key)[position - 1] if key in store.index.live else 0
+        return _satisfies(compare.result, current, getattr(compare, field))
 
     def _holds(self, compare: pb.Compare) -> Steps[bool]:
         """Return whether every key in the compared range satisfies the comparison.
@@ -151,9 +173,6 @@ class Transaction:
         position, field = _COMPARED[compare.target]
         operand, result, complete = getattr(compare, field), compare.result, field in ("value", "lease")
         store, any_key = self._store, False
-        if not (complete or compare.range_end) and self._revision == store.read_revision:  # the usual case
-            current = store.index.metadata(compare.key)[position - 1] if compare.key in store.index.live else 0
-            return _satisfies(result, current, operand)
         for units, found in ranges.scan(store, compare.key, compare.range_end, self._revision):
             yield units
             for key, stored in found:
@@ -166,15 +185,14 @@ class Transaction:
 
     # --- phase 2: checks
 
-    def _check(self, operation: pb.RequestOp) -> None:
+    def _check(self, kind: str, operation: Any) -> None:
         """Reject the transaction if any operation on the path is invalid, as etcd has done since 3.6."""
-        kind = operation.WhichOneof("request")
         if kind == "request_put":
             # As in etcd, the checks run in a different order than for a standalone put.
-            self._writer.check_existing(operation.request_put)
-            self._writer.check_lease(operation.request_put)
+            self._writer.check_existing(operation)
+            self._writer.check_lease(operation)
         elif kind == "request_range":
-            self._check_revision(operation.request_range.revision)
+            self._check_revision(operation.revision)
 
     def _check_revision(self, revision: int) -> None:
         """Check a requested revision. Unlike in a standalone read, a negative value does not mean the latest."""
@@ -190,24 +208,26 @@ class Transaction:
     def _execute(self, path: _Path, response: pb.TxnResponse) -> Steps[None]:
         response.succeeded = path.succeeded
         nested = iter(path.nested)
-        for operation in path.operations:
+        for kind, operation in path.operations:
             answer = response.responses.add()
-            match operation.WhichOneof("request"):
+            match kind:
                 case "request_range" if self._bytes_left >= 0:
-                    answer.response_range.header.revision = self._revision
-                    for units, part in ranges.read(self._store, operation.request_range, self._revision):
-                        if part and not self._add(answer.response_range, part):
+                    found = answer.response_range
+                    found.header.revision = self._revision
+                    for units, part in ranges.read(self._store, operation, self._revision):
+                        if part and not self._add(found, part):
                             break
                         yield units
                 case "request_put":
-                    previous = self._writer.put(operation.request_put)
+                    previous = self._writer.put(operation)
                     self._revision = answer.response_put.header.revision = self._store.read_revision
                     if previous is not None:
                         self._add(answer.response_put.prev_kv, previous)
                         yield len(previous) // UNIT_BYTES
                 case "request_delete_range":
-                    yield from self.delete(operation.request_delete_range, answer.response_delete_range)
-                    self._revision = answer.response_delete_range.header.revision = self._store.read_revision
+                    deleted = answer.response_delete_range
+                    yield from self.delete(operation, deleted)
+                    self._revision = deleted.header.revision = self._store.read_revision
                 case "request_txn":
                     answer.response_txn.header.SetInParent()  # etcd sends an empty header
                     yield from self._execute(next(nested), answer.response_txn)
@@ -227,15 +247,15 @@ class _Path(NamedTuple):
     """The branch that a transaction takes, and the paths of its nested transactions, in order."""
 
     succeeded: bool
-    operations: Sequence[pb.RequestOp]
+    operations: list[Operation]
     nested: list[_Path]
 
 
-def _flatten(path: _Path) -> Iterator[pb.RequestOp]:
+def _flatten(path: _Path) -> Iterator[Operation]:
     """Yield the operations on a path in execution order, flattening nested transactions."""
     nested = iter(path.nested)
     for operation in path.operations:
-        if operation.WhichOneof("request") == "request_txn":
+        if operation[0] == "request_txn":
             yield from _flatten(next(nested))
         else:
             yield operation
@@ -243,17 +263,7 @@ def _flatten(path: _Path) -> Iterator[pb.RequestOp]:
 
 def _satisfies(result: int, stored: int | bytes, operand: int | bytes) -> bool:
     """Evaluate one comparison. An unknown operator is always satisfied, as in etcd."""
-    match result:
-        case Compare.EQUAL:
-            return stored == operand
-        case Compare.NOT_EQUAL:
-            return stored != operand
-        case Compare.GREATER:
-            return stored > operand  # type: ignore[operator]  # both have the target's type
-        case Compare.LESS:
-            return stored < operand  # type: ignore[operator]  # both have the target's type
-        case _:
-            return True
+    return result not in _OPERATORS or _OPERATORS[result](stored, operand)
 
 
 class Writer:

@@ -5,8 +5,10 @@ Repeated fields are copied to lists, which is three times as fast as iterating o
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final, TypeAlias
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire import statuses
@@ -17,6 +19,9 @@ MAX_TXN_DEPTH: Final = 32
 """The maximum transaction nesting depth. protobuf parses messages only up to 100 levels deep, but will serialize deeper
 ones. Without this limit, a log entry with 49 nested transactions could be written but not read back, and the server
 would fail to start."""
+
+Operation: TypeAlias = tuple[str, Any]
+"""An operation of a transaction: the name of its field in `RequestOp`, and the request in that field."""
 
 _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
@@ -64,66 +69,63 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
     Raises:
         Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
     """
-    if _check_operations(request, max_ops):
-        _check_duplicates(request.success)
-        _check_duplicates(request.failure)
+    for branch in _check_operations(request, max_ops):
+        kinds = [kind for kind, _ in branch]
+        if "request_txn" in kinds or (len(kinds) > 1 and "request_put" in kinds):
+            _check_duplicates(branch)
 
 
-def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> bool:
-    """Check all operations. Return whether a branch has several writes, and so could have duplicate keys."""
-    compares, success, failure = request.compare[:], request.success[:], request.failure[:]
-    longest = max(len(compares), len(success), len(failure))
+def unpack(branch: RepeatedCompositeFieldContainer[pb.RequestOp]) -> list[Operation]:
+    """Return the operations of a branch. Each access to a message field is slow, so this is done only once."""
+    return [(kind := each.WhichOneof("request") or "", kind and getattr(each, kind)) for each in branch[:]]
+
+
+def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> list[list[Operation]]:
+    """Check all operations, and return the writes of each branch. A nested transaction is replaced by its result."""
+    compares, branches = request.compare[:], (unpack(request.success), unpack(request.failure))
+    longest = max(len(compares), *map(len, branches))
     if longest > max_ops or not depth_left:
         raise Refused(statuses.TOO_MANY_OPS)
     for compare in compares:
         if not compare.key:
             raise Refused(statuses.KEY_NOT_PROVIDED)
-    several_writes = False
-    for branch in (success, failure):
-        writes = 0
-        for operation in branch:
-            match operation.WhichOneof("request"):
+    writes: list[list[Operation]] = [[], []]
+    for branch, found in zip(branches, writes, strict=True):
+        for kind, operation in branch:
+            match kind:
                 case "request_range":
-                    check_range(operation.request_range)
+                    check_range(operation)
                 case "request_put":
-                    check_put(operation.request_put)
-                    writes += 1
+                    check_put(operation)
+                    found.append((kind, operation))
                 case "request_delete_range":
-                    check_delete(operation.request_delete_range)
-                    writes += 1
+                    check_delete(operation)
+                    found.append((kind, operation))
                 case "request_txn":
-                    _check_operations(operation.request_txn, max_ops - longest, depth_left - 1)
-                    several_writes = True
+                    found.append((kind, _check_operations(operation, max_ops - longest, depth_left - 1)))
                 case _:
                     raise Refused(statuses.KEY_NOT_FOUND)
-        several_writes = several_writes or writes > 1
-    return several_writes
+    return writes
 
 
-def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRanges]:
+def _check_duplicates(writes: list[Operation]) -> tuple[set[bytes], KeyRanges]:
     r"""Reject a branch that writes a key twice. Return the keys that it puts and the ranges that it deletes.
 
     Two etcd quirks are preserved because they are visible to clients. In a delete, the open end "\0" is compared like a
     key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.
     """
-    deletes = KeyRanges()
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_delete_range":
-            request = operation.request_delete_range
-            deletes.update([(request.key, request.range_end or request.key + b"\0")])
+    deleted = [each for kind, each in writes if kind == "request_delete_range"]
+    deletes = KeyRanges([(each.key, each.range_end or each.key + b"\0") for each in deleted])
     puts: set[bytes] = set()
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_txn":
-            _check_nested(operation.request_txn, puts, deletes)
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_put":
-            _add_puts((operation.request_put.key,), puts, puts, deletes)
+    for kind, branches in writes:
+        if kind == "request_txn":
+            _check_nested(branches, puts, deletes)
+    _add_puts([each.key for kind, each in writes if kind == "request_put"], puts, puts, deletes)
     return puts, deletes
 
 
-def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: KeyRanges) -> None:
-    success_puts, success_deletes = _check_duplicates(request.success)
-    failure_puts, failure_deletes = _check_duplicates(request.failure)
+def _check_nested(branches: list[list[Operation]], puts: set[bytes], deletes: KeyRanges) -> None:
+    (success_puts, success_deletes), (failure_puts, failure_deletes) = map(_check_duplicates, branches)
     before = set(puts)  # only one branch is executed, so the two cannot conflict with each other
     _add_puts(success_puts, puts, puts, deletes)
     _add_puts(failure_puts, before, puts, deletes)

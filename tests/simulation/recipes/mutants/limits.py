@@ -51,7 +51,7 @@ def clock_runs_back(stack: contextlib.ExitStack) -> None:
     refilled = buckets.refilled
 
     def backwards(state: Any, rate: Any, now: int) -> Any:
-        return refilled(state, rate, now)._replace(clock=now)
+        return refilled(state, rate, now)[0], now
 
     swap(stack, buckets, "refilled", backwards)
 
