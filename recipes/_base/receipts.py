@@ -28,8 +28,8 @@ class Receipt:
 
     @property
     def unchanged(self) -> Compare:
-        """A condition that holds until the next write is applied."""
-        return Compare(self.ticket.key, Attribute.VALUE, Relation.EQUAL, self.stored)
+        """A condition that holds until the next write is applied. Versions are cheaper to compare than values."""
+        return Compare(self.ticket.key, Attribute.VERSION, Relation.EQUAL, self.count + 1)
 
     def increment(self, result: bytes = b"") -> Put:
         """Return the operation that records the next write and its result."""

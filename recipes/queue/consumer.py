@@ -154,7 +154,7 @@ class Consumer:
         cursor.pending = None
         if not result.range(1).count:
             cursor.lost(page)
-            if contended and cursor.is_fresh(self._backend.now()):
+            if contended:
                 page = cursor.page = self._head.with_jobs(page, result)
                 if page.first_jobs:
                     return page

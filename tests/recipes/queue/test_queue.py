@@ -279,7 +279,7 @@ def test_a_single_consumer_keeps_the_order_after_a_purge(sandbox: Sandbox) -> No
 
 def test_a_consumer_that_has_lost_races_starves_no_job(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)  # the least fair choices
-    mail, rival, client = mail_queue(sandbox, *range(200)), mail_queue(sandbox), sandbox.clients[0]
+    mail, rival, client = mail_queue(sandbox, *range(300)), mail_queue(sandbox), sandbox.clients[0]
     commit, races = client._commit, [True] * 5
 
     async def lose_race(request: Txn, *, deadline: float | None) -> Any:
@@ -291,7 +291,7 @@ def test_a_consumer_that_has_lost_races_starves_no_job(sandbox: Sandbox, monkeyp
     client._commit = lose_race  # type: ignore[method-assign]  # stands in for the network
     taken = drain(mail)
     assert 0 < taken.index(min(taken)) <= 16
-    assert taken[-100:] == list(range(100, 200)), "the choice did not narrow again"
+    assert taken[-100:] == list(range(200, 300)), "the choice did not narrow again"
 
 
 def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(sandbox: Sandbox) -> None:
