@@ -274,11 +274,19 @@ class BackendBase(Backend):
         )
 
     def declare(
-        self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        ttl: float,
+        pace: float = 0.0,
+        owner: object = None,
+        shared: bool = False,
+        checked: bool = True,
     ) -> Declared:
         """See `Backend.declare`."""
         self._start_keeper()
-        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner, shared))
+        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner, shared, checked))
 
 
 class Watching:

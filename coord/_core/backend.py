@@ -367,7 +367,15 @@ class Backend(Protocol):
         ...
 
     def declare(
-        self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        ttl: float,
+        pace: float = 0.0,
+        owner: object = None,
+        shared: bool = False,
+        checked: bool = True,
     ) -> Declared:
         """Have the keeper maintain `key` with `value`, attached to a lease.
 
@@ -378,5 +386,6 @@ class Backend(Protocol):
             pace: Minimum interval between puts, in seconds. Intermediate updates are coalesced.
             owner: If given, the key is deleted when this object is garbage-collected.
             shared: If this process dies, even the local server keeps the key until its lease expires.
+            checked: Read the key after each renewal, and write it again if another client has deleted it.
         """
         ...

@@ -37,8 +37,11 @@ logger = logging.getLogger("coord.config")
 REPORTS: Final = b"config-status"
 SCHEMAS: Final = b"config-schemas"
 
-TTL: Final = 10
-"""The default TTL of other recipes, so that a process needs no additional lease."""
+TTL: Final = 18
+"""Long, because every process renews it. With 20 seconds, the connection would be closed as idle between renewals."""
+
+SAMPLE_SECONDS: Final = 2.0
+"""How often a process looks whether its report is out of date."""
 
 DELAY_SECONDS: Final = (0.5, 1.0)
 """The range of the random delay before a write that all processes have a reason to send at the same time."""
@@ -183,7 +186,7 @@ class KeptKey:
             self._declared.update(value)
             return
         with suppress(UsageError):  # the client has opened the configuration twice, and already keeps its schema
-            self._declared = self._backend.declare(self._key, value, ttl=TTL)
+            self._declared = self._backend.declare(self._key, value, ttl=TTL, checked=False)
 
     def close(self) -> None:
         """Delete the key in the background, unless another client has taken it over."""
@@ -259,10 +262,10 @@ class Reporter:
             await KeyPresence(backend, key).next(None)  # a user without access needs no lease
             kept.put(self._encode(reported := following.follower.snapshot))
             while following.active:
-                state = following.follower.snapshot
-                await backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS))
-                if state is not reported:
-                    kept.put(self._encode(reported := state))
+                await backend.sleep(until=backend.now() + SAMPLE_SECONDS)
+                if following.follower.snapshot is not reported:
+                    await backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS))
+                    kept.put(self._encode(reported := following.follower.snapshot))
 
     def _encode(self, state: ConfigState[Any]) -> bytes:
         rejected, error = 0, ""

@@ -86,7 +86,9 @@ class Rollout:
 @none_if_invalid
 def parse_rollout(text: str | None) -> Rollout | None:
     """Parse a stored rollout, or return None if it is missing or invalid."""
-    facts: Any = json.loads(text or "")
+    if text is None:
+        return None
+    facts: Any = json.loads(text)
     labels, fields = dict(facts["labels"]), dict(facts["fields"])
     if not all(isinstance(each, str) for each in (facts["id"], *labels.values(), *fields)):
         return None

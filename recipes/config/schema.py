@@ -305,13 +305,16 @@ def conform(value: Any, node: Node | None, path: str) -> Any:
 def json_or_text(text: str) -> Any:
     """Parse a string as JSON, or return it unchanged if it is not valid JSON."""
     try:
-        return json.loads(text, parse_constant=_refuse_constant)
+        return _STRICT_JSON.decode(text)
     except (ValueError, RecursionError):
         return text
 
 
 def _refuse_constant(constant: str) -> Any:
     raise ValueError(f"{constant} is not valid JSON")
+
+
+_STRICT_JSON: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def encode(value: Any, leaf: Leaf, path: str) -> str:

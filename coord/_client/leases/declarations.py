@@ -68,6 +68,7 @@ class Declaration:
         pace: Minimum interval between updates, in seconds.
         owner: If given, the key is deleted when this object is garbage-collected.
         shared: Whether the key outlives this process until its lease expires, so that another process can take over.
+        checked: Whether the `KeyChecker` reads the key.
 
     Attributes:
         admitted: Whether the keeper has checked for other declarations of the same key.
@@ -86,10 +87,12 @@ class Declaration:
         pace: float = 0.0,
         owner: object = None,
         shared: bool = False,
+        checked: bool = True,
     ) -> None:
         self.key = key
         self.ttl = ttl
         self.shared = shared
+        self.checked = checked
         self.admitted = False
         self.session: LeaseSession | None = None
         self._context = context

@@ -191,7 +191,14 @@ class Keeper:
         return list(self._declarations)
 
     def declare(
-        self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+        self,
+        key: bytes,
+        value: bytes,
+        ttl: float,
+        pace: float = 0.0,
+        owner: object = None,
+        shared: bool = False,
+        checked: bool = True,
     ) -> Declaration:
         """Maintain `key` = `value` under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 
@@ -204,7 +211,7 @@ class Keeper:
         self._check_open()
         if any(other.key == key and other.stage is Stage.KEPT for other in self.declarations):
             raise _already_maintained(key)
-        declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
+        declaration = Declaration(self._context, key, value, ttl, pace, owner, shared, checked)
         self._declarations[declaration] = None
         self._context.wake()
         return declaration

@@ -97,7 +97,7 @@ class KeyChecker:
         declared = [
             _Check(each.key, partial(each.key_read, each.revision))
             for each in declarations
-            if each.session in live and each.settled
+            if each.checked and each.session in live and each.settled
         ]
         # Separately, because a user who may only write a declared key would get the whole batch rejected.
         for checks in (guarded, declared):
