@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mappi
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, TypeVar, cast
+from uuid import UUID
 
 from coord import aio
 from coord._core.callables import is_async
@@ -113,8 +114,8 @@ class Coord:
         The name may refer to path parameters. The response has status 409 if the lock is not acquired within `timeout`
         seconds, and 503 if coord's server is unreachable.
 
-        Parameters are used as the client wrote them, so ``/7`` and ``/07`` take different locks even if the endpoint
-        declares ``id: int``. Convert them in the route, as in ``"/reports/{id:int}"`` or ``"/reports/{id:uuid}"``.
+        A parameter that the endpoint or one of its dependencies declares as a number or a UUID is converted first, so
+        ``/7`` and ``/07`` take the same lock.
 
         The lock is held until the whole request has ended, including the code after ``yield`` in dependencies,
         background tasks, and the threads of a cancelled request. ``await held.release()`` releases it earlier. A
@@ -126,7 +127,7 @@ class Coord:
 
         async def dependency(connection: HTTPConnection) -> aio.Guard:
             try:
-                wanted = name.format_map(connection.path_params)
+                wanted = name.format_map(_path_parameters(connection))
             except KeyError as missing:
                 raise UsageError(
                     f"the lock {name!r} refers to {missing}, which is not a parameter of the path"
@@ -224,6 +225,19 @@ class Coord:
         if name in self._jobs:
             raise UsageError(f"there are two jobs with the name {name!r}")
         return name
+
+
+def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
+    """Return the path parameters as the endpoint sees them. FastAPI only converts them after running dependencies."""
+    parameters = dict(connection.path_params)
+    dependants: list[Any] = [connection.scope["route"].dependant]
+    for dependant in dependants:
+        dependants += dependant.dependencies
+        for field in dependant.path_params:
+            value, errors = field.validate(parameters.get(field.alias))
+            if not errors and type(value) in (int, float, UUID):
+                parameters[field.alias] = value
+    return parameters
 
 
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:

@@ -7,9 +7,10 @@ import sys
 import threading
 from dataclasses import dataclass
 from typing import Annotated
+from uuid import UUID
 
 import pytest
-from fastapi import Depends, FastAPI
+from fastapi import APIRouter, Depends, FastAPI
 from fastapi.testclient import TestClient
 from starlette.applications import Starlette
 
@@ -136,6 +137,24 @@ def test_a_request_that_does_not_get_the_lock_is_refused(timeout):
             {"detail": "'report/7' is locked by another request or program"},
         )
         assert browser.get("/7").json() == "report/7", "the refused request has released the first lock"
+
+
+def test_different_spellings_of_a_parameter_take_the_same_lock():
+    bound, app = make()
+    router = APIRouter(prefix="/{tenant}")
+
+    def tenant_of(tenant: UUID) -> UUID:
+        return tenant
+
+    @router.get("/{id}/{part}", dependencies=[Depends(tenant_of)])
+    async def report(id: int, guard: Annotated[coord.aio.Guard, Depends(bound.lock("{tenant}/{id}/{part}"))]) -> str:
+        return guard.name
+
+    app.include_router(router)
+    tenant = UUID(int=0xABC)
+    with TestClient(app) as browser:
+        assert browser.get(f"/{tenant.hex.upper()}/07/01").json() == f"{tenant}/7/01"
+        assert browser.get(f"/{tenant}/seven/1").status_code == 422
 
 
 def test_a_lock_can_only_refer_to_parameters_of_the_path():
