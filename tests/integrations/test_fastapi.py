@@ -146,8 +146,8 @@ def test_different_spellings_of_a_parameter_take_the_same_lock():
     def tenant_of(tenant: UUID) -> UUID:
         return tenant
 
-    @router.get("/{id}/{part}", dependencies=[Depends(tenant_of)])
-    async def report(id: int, guard: Annotated[coord.aio.Guard, Depends(bound.lock("{tenant}/{id}/{part}"))]) -> str:
+    @router.get("/{n}/{part}", dependencies=[Depends(tenant_of)])
+    async def report(n: int, guard: Annotated[coord.aio.Guard, Depends(bound.lock("{tenant}/{n}/{part}"))]) -> str:
         return guard.name
 
     app.include_router(router)
