@@ -109,6 +109,18 @@ def test_a_lost_response_is_recovered_although_others_have_folded_the_change() -
     assert other.get() == 112
 
 
+def test_a_delayed_duplicate_of_a_folded_change_is_not_applied() -> None:
+    sandbox = Sandbox()
+    client, other = sandbox.client(), Counter(sandbox.client(), "stock")
+    for _ in range(3):
+        other.add()
+        Counter(client, "stock").add()
+    duplicate = client.requests[-1]
+    other.set(100)
+    sandbox.server.txn(duplicate)
+    assert other.get() == 100
+
+
 def test_a_counter_restarts_after_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys expire one by one, and none of them may count early or late."""
     sandbox = place_with_wall_clock(monkeypatch)

@@ -141,3 +141,15 @@ def test_a_declared_key_is_restored_only_if_it_is_missing() -> None:
     client._answer(check)
     client.keep()
     assert not server.range(Get(b"k")).items
+
+
+def test_an_unchecked_key_is_restored_only_by_an_update() -> None:
+    client = Sandbox().client()
+    server, declared = client.sandbox.server, client.declare(b"k", b"1", ttl=10, checked=False)
+    client.keep()
+    server.txn(Txn(then=(Delete(b"k"),)))
+    renew(client)
+    assert server.keys(b"k") == []
+    declared.update(b"2")
+    client.keep()
+    assert server.keys(b"k") == [b"k"]

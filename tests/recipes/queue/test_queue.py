@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from coord import Queue, QueueGate, aio
 from coord.errors import CallTimeout, PutIncomplete, QueueEmpty, QueueFull, Unavailable, UsageError, WaitTimeout
-from coord.ops import Put, Txn
+from coord.ops import Delete, Put, Txn
 from coord.recipes.queue.head import QueueHead
 from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import Sandbox, Stuck
@@ -35,6 +36,29 @@ def drain(mail: Queue, limit: int = 1000) -> list[Any]:
         except QueueEmpty:
             break
     return items
+
+
+def lose_race(sandbox: Sandbox, meanwhile: Callable[[], object] = int) -> None:
+    """Remove the job that the first client claims next, just before its request arrives."""
+    client = sandbox.clients[0]
+    commit = client._commit
+
+    async def too_late(request: Txn, *, deadline: float | None) -> Any:
+        if request.compares and (key := request.compares[0].key).startswith(ROOT + b"ready/"):
+            client._commit = commit  # type: ignore[method-assign]  # stands in for the network
+            sandbox.server.txn(Txn(then=(Delete(key),)))
+            meanwhile()
+        return await commit(request, deadline=deadline)
+
+    client._commit = too_late  # type: ignore[method-assign]  # stands in for the network
+
+
+def contended_queue(sandbox: Sandbox, jobs: int) -> Queue:
+    """Return a queue with this many jobs, whose consumer has a cached page and has just lost a race."""
+    mail = mail_queue(sandbox, *range(jobs + 2))
+    lose_race(sandbox)
+    mail.take().ack()
+    return mail
 
 
 def test_items_keep_their_order_and_type_and_leave_no_keys(sandbox: Sandbox) -> None:
@@ -282,16 +306,51 @@ def test_a_consumer_that_has_lost_races_starves_no_job(sandbox: Sandbox, monkeyp
     mail, rival, client = mail_queue(sandbox, *range(300)), mail_queue(sandbox), sandbox.clients[0]
     commit, races = client._commit, [True] * 5
 
-    async def lose_race(request: Txn, *, deadline: float | None) -> Any:
+    async def race(request: Txn, *, deadline: float | None) -> Any:
         if request.writes and races and races.pop():
             while sandbox.server.create_revision(request.compares[0].key):
                 rival.take().ack()
         return await commit(request, deadline=deadline)
 
-    client._commit = lose_race  # type: ignore[method-assign]  # stands in for the network
+    client._commit = race  # type: ignore[method-assign]  # stands in for the network
     taken = drain(mail)
     assert 0 < taken.index(min(taken)) <= 16
     assert taken[-100:] == list(range(200, 300)), "the choice did not narrow again"
+
+
+def test_a_lost_race_costs_one_request_and_shows_jobs_with_a_higher_priority(sandbox: Sandbox) -> None:
+    mail, other = contended_queue(sandbox, 9), mail_queue(sandbox)
+    lose_race(sandbox, lambda: [other.put(priority, priority=priority) for priority in (2, 1)])
+    sandbox.clients[0].requests.clear()
+    with mail.take() as job:
+        assert (job.item, len(sandbox.clients[0].requests)) == (1, 2)
+    other.put("next", priority=3)
+    assert drain(mail, 2) == [2, "next"]
+
+
+def test_a_lost_race_does_not_hide_a_pause(sandbox: Sandbox) -> None:
+    mail = contended_queue(sandbox, 9)
+    lose_race(sandbox, mail_queue(sandbox).pause)
+    assert drain(mail) == []
+
+
+def test_lost_races_do_not_prolong_the_use_of_a_cached_page(sandbox: Sandbox) -> None:
+    mail = contended_queue(sandbox, 20)
+    mail_queue(sandbox).put("due", priority=0, delay=0.1)
+    for _ in range(2):
+        sandbox.clock.advance(0.2)
+        lose_race(sandbox)
+        drain(mail, 1)
+    sandbox.clock.advance(0.2)
+    assert drain(mail, 1) == ["due"]
+
+
+def test_a_consumer_that_loses_the_last_job_looks_for_due_ones(sandbox: Sandbox) -> None:
+    mail = contended_queue(sandbox, 1)
+    mail_queue(sandbox).put("due", delay=0.1)
+    sandbox.clock.advance(0.2)
+    lose_race(sandbox)
+    assert drain(mail) == ["due"]
 
 
 def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(sandbox: Sandbox) -> None:

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.statuses import TOO_MANY_OPS
+from coord._wire.statuses import DUPLICATE_KEY, TOO_MANY_OPS
 from coord.server.member import commands
 from coord.server.state.key_ranges import KeyRanges
 from coord.server.state.validation import MAX_TXN_DEPTH, check_txn, readonly_ranges
@@ -34,6 +34,15 @@ def test_merged_intervals_contain_the_same_keys(seed):
         for _ in range(20):
             key = bytes([rng.randint(96, 123), rng.randint(96, 123)])
             assert intervals.contain(key, key + b"\0") == any(low <= key < high for low, high in parts)
+
+
+def test_duplicate_keys_are_found_in_either_branch_and_in_nested_transactions() -> None:
+    put, delete = op_put(b"k"), op_delete(b"a", b"z")
+    for branch in ([put, put], [put, delete], [op_txn([put, put])], [op_txn([delete]), op_txn([], [put])]):
+        for request in (txn(branch), txn([], branch)):
+            with refusal(DUPLICATE_KEY):
+                check(request)
+    check(txn([op_txn([put], [put])], [delete, delete]))
 
 
 def test_read_only_transactions():
