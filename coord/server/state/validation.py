@@ -5,10 +5,8 @@ Repeated fields are copied to lists, which is three times as fast as iterating o
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeAlias
-
-from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire import statuses
@@ -75,23 +73,26 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
             _check_duplicates(branch)
 
 
-def unpack(branch: RepeatedCompositeFieldContainer[pb.RequestOp]) -> list[Operation]:
+def unpack(branch: Sequence[pb.RequestOp]) -> list[Operation]:
     """Return the operations of a branch. Each access to a message field is slow, so this is done only once."""
     return [(kind := each.WhichOneof("request") or "", kind and getattr(each, kind)) for each in branch[:]]
 
 
 def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> list[list[Operation]]:
-    """Check all operations, and return the writes of each branch. A nested transaction is replaced by its result."""
-    compares, branches = request.compare[:], (unpack(request.success), unpack(request.failure))
-    longest = max(len(compares), *map(len, branches))
+    """Check all operations, and return the writes of each branch.
+
+    A nested transaction counts as a write. In place of its request, it has the writes of its own two branches.
+    """
+    compares, success, failure = request.compare, request.success, request.failure
+    longest = max(len(compares), len(success), len(failure))
     if longest > max_ops or not depth_left:
         raise Refused(statuses.TOO_MANY_OPS)
-    for compare in compares:
+    for compare in compares[:]:
         if not compare.key:
             raise Refused(statuses.KEY_NOT_PROVIDED)
     writes: list[list[Operation]] = [[], []]
-    for branch, found in zip(branches, writes, strict=True):
-        for kind, operation in branch:
+    for branch, found in zip((success, failure), writes, strict=True):
+        for kind, operation in unpack(branch):
             match kind:
                 case "request_range":
                     check_range(operation)
