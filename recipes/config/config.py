@@ -429,7 +429,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     async def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
         """Return the revision that each running process has applied, or why it rejected one.
 
-        A report lags by up to two seconds. A process that was killed is listed for up to 10 seconds.
+        A report lags by up to three seconds. A process that was killed is listed for up to 18 seconds.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.

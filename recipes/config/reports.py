@@ -38,10 +38,11 @@ REPORTS: Final = b"config-status"
 SCHEMAS: Final = b"config-schemas"
 
 TTL: Final = 18
-"""Long, because every process renews it. With 20 seconds, the connection would be closed as idle between renewals."""
+"""Long, because every process renews it. Renewals are half a TTL apart, and must come before the connection has been
+idle for 10 seconds, after which it is not reused."""
 
 SAMPLE_SECONDS: Final = 2.0
-"""How often a process looks whether its report is out of date."""
+"""How often a process checks whether its report is out of date."""
 
 DELAY_SECONDS: Final = (0.5, 1.0)
 """The range of the random delay before a write that all processes have a reason to send at the same time."""
@@ -173,7 +174,10 @@ class KeyPresence(Mirror[bool]):
 
 
 class KeptKey:
-    """A key that the client keeps on its lease, from the first `put` until `close`. No method waits for the server."""
+    """A key that the client keeps on its lease, from the first `put` until `close`. No method waits for the server.
+
+    If another client deletes the key, only the next `put` restores it. That saves every process a read per renewal.
+    """
 
     def __init__(self, backend: Backend, key: bytes) -> None:
         self._backend = backend

@@ -137,7 +137,7 @@ class Consumer:
                 page = result
 
     async def _try_claim(self, ticket: Ticket, cursor: Cursor, page: HeadPage, retrier: Retrier) -> Claim | HeadPage:
-        """Claim one of the first jobs of a page. Return the current page if that fails."""
+        """Claim one of the first jobs of a page. If that fails, return a page with the current jobs."""
         position = cursor.choose(page, ticket.key, self._backend.now())
         job = cursor.pending = page.first_jobs[position]
         request = self._head.take_txn(ticket.key, ticket.session.lease, page, job)
@@ -155,6 +155,7 @@ class Consumer:
         if not result.range(1).count:
             cursor.lost(page)
             if contended:
+                # Cached at once, or `choose` would take it for a new page and restart its age.
                 page = cursor.page = self._head.with_jobs(page, result)
                 if page.first_jobs:
                     return page

@@ -1,8 +1,8 @@
 """What a consumer remembers between takes, and how it chooses the next job.
 
 A consumer works through a cached page in order, one job per transaction. Consumers that all go for the first job would
-mostly conflict, so one that has lost a race chooses at random among the first 4, 16 or 32 jobs of the highest
-priority. The choice narrows again when the conflicts stop.
+mostly conflict, so one that has lost a race chooses at random among the first jobs of the highest priority. Each
+lost race makes the choice four times as wide, and it narrows again when the conflicts stop.
 """
 
 from __future__ import annotations

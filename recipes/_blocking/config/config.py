@@ -412,7 +412,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
         """Return the revision that each running process has applied, or why it rejected one.
 
-        A report lags by up to two seconds. A process that was killed is listed for up to 10 seconds.
+        A report lags by up to three seconds. A process that was killed is listed for up to 18 seconds.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
