@@ -163,8 +163,8 @@ def test_a_sole_voter_leads_again_after_an_unflushed_membership_change(tmp_path:
 
 
 @pytest.mark.parametrize(("left", "last"), [("killed", 4), ("flushed", 5), ("stopped", 5)])
-def test_an_old_log_without_a_mark_can_be_opened(left: str, last: int, tmp_path: Path) -> None:
-    """Older versions wrote no snapshot mark and no membership to the log of a single member."""
+def test_a_directory_that_stores_no_members_is_read_as_a_single_member(left: str, last: int, tmp_path: Path) -> None:
+    """The fixture predates 1.0.0rc1. Its format number is a current one, so it must not be misread."""
     unpack(Path(__file__).parent / "fixtures" / "alone-before-groups.tar.gz", tmp_path)
 
     async def check() -> None:
@@ -341,6 +341,18 @@ def test_a_lost_database_is_rebuilt_from_a_log_that_reaches_back_to_the_start(tm
         member = await started(config(tmp_path))
         assert value(member, b"k") == b"v"
         await member.stop()
+
+    run(check)
+
+
+def test_a_joining_member_that_lost_its_database_does_not_lead_alone(tmp_path: Path) -> None:
+    async def check() -> None:
+        loop = asyncio.get_running_loop()
+        joining = Membership(MemberIdentity(1, 2), [MemberMessage(ID=1), MemberMessage(ID=2, isLearner=True)])
+        await open_member(config(tmp_path), loop, membership=joining).stop()
+        shutil.rmtree(tmp_path / "data" / "member" / "db")
+        with pytest.raises(BootRefused, match="the database is missing, and the log is empty"):
+            open_member(config(tmp_path), loop)
 
     run(check)
 
