@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import shutil
 import threading
 import weakref
@@ -18,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coord._core import fork
 from coord._core.shutdown import ExitStage, at_exit
 from coord._system import event_loops, local_sockets
 from coord.errors import ForkedError, LocalServerError
@@ -55,8 +55,7 @@ class EmbeddedServer:
         self._path = None if path is None else Path(path).absolute()
         self._customize_table = customize_table
         self._settings = settings
-        self._token = secrets.token_hex(8)
-        self._pid = os.getpid()
+        self._generation = fork.generation()
         self._lock = threading.Lock()
         self._run: _Run | None = None
         self._config("unix:///checked").validate()
@@ -96,7 +95,7 @@ class EmbeddedServer:
             LocalServerError: The server could not start.
             ForkedError: This process is a fork of the one that created the object.
         """
-        if os.getpid() != self._pid:
+        if fork.generation() != self._generation:
             raise ForkedError("the embedded server belongs to the parent process; create a new one in the child")
         with self._lock:
             if self._run is not None and not self._run.alive:
@@ -120,7 +119,7 @@ class EmbeddedServer:
 
     def stop(self) -> None:
         """Stop the server and wait for it to exit. Does nothing if it is not running, or in a forked child."""
-        if os.getpid() != self._pid:
+        if fork.generation() != self._generation:
             return
         with self._lock:
             run, self._run = self._run, None
@@ -141,9 +140,6 @@ class EmbeddedServer:
             "advertise_client_urls": (url,),
             "name": "embedded",
             "unattended": True,
-            # The cluster ID is derived from the token. It must differ for each server, so that clients notice when they
-            # reach a different one.
-            "initial_cluster_token": self._token,
             **self._settings,
         }
         return ServerConfig(**fields)
@@ -170,7 +166,7 @@ class _Run:
         self.url = url
         self._make_server = make_server
         self._home = home
-        self._pid = os.getpid()
+        self._generation = fork.generation()
         self._ready = threading.Event()
         self._failure: BaseException | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -201,7 +197,7 @@ class _Run:
         Raises:
             LocalServerError: The thread did not exit.
         """
-        if os.getpid() != self._pid:
+        if fork.generation() != self._generation:
             return
         loop, server = self.loop, self._server
         if loop is not None and server is not None and self._thread.is_alive():
