@@ -104,12 +104,12 @@ def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> W
             sources.append((name, False))
         for holder in map(add, lock.holders[:_MAX_CONTENDERS]):
             arrows += ((source, holder, lock.name, stuck) for source, stuck in sources)
-    width, height = _place(nodes, [(source, target) for source, target, _, _ in arrows])
+    width, height = _lay_out(nodes, [(source, target) for source, target, _, _ in arrows])
     edges = [_edge(nodes[source], nodes[target], name, stuck) for source, target, name, stuck in arrows]
     return WaitDiagram(list(nodes.values()), edges, width, height)
 
 
-def _place(nodes: dict[str, Node], arrows: Sequence[tuple[str, str]]) -> tuple[int, int]:
+def _lay_out(nodes: dict[str, Node], arrows: Sequence[tuple[str, str]]) -> tuple[int, int]:
     """Position each tree of waiters below the previous one, and return the total size."""
     waiters: dict[str, list[str]] = defaultdict(list)
     for source, target in arrows:

@@ -31,7 +31,7 @@ class Waiting(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The place of a new member in its cluster.
+    """A new member's identity and cluster.
 
     Attributes:
         identity: The identity of this member.

@@ -341,7 +341,7 @@ def test_draining_answers_earlier_requests() -> None:
     client.connection.data_received(frame(frames.DATA, frames.END_STREAM, call, b"x"))
     assert b"grpc-status" in client.network.take()
     assert not client.network.closed
-    client.connection.data_received(frame(frames.PING, frames.ACK, 0, b"farewell"))
+    client.connection.data_received(frame(frames.PING, frames.ACK, 0, b"draining"))
     assert client.network.take() == frame(frames.GOAWAY, 0, 0, b"\0\0\0\1" + bytes(4))
     # Closing a socket with unread input discards data that the client has not read, such as the end of a response.
     assert not client.network.closed
