@@ -35,6 +35,7 @@ FLAKY = ROOT / "build" / "flaky.txt"
 
 COMPUTING, WAITING = "-n2", "-n4"  # more tests fit on two cores if they mostly wait for servers
 BUNDLED = "--servers=bundled"
+UNIT = ["tests", *(f"--ignore=tests/{name}" for name in ("conformance", "e2e", "simulation", "typing")), BUNDLED]
 CORE = [
     "tests/e2e/server/test_durability.py",
     *(f"tests/e2e/client/test_{name}.py" for name in ("exit", "fork_recipes", "frozen_holder", "local_server")),
@@ -52,17 +53,12 @@ def groups(*names: str) -> tuple[str, ...]:
 @functools.cache
 def install(*group_names: str, extras: str = ALL_EXTRAS) -> None:
     """Install coord, extras and dependency groups into .venv, in the versions of constraints.txt."""
-    # uv is five times as fast, but does not read pip's configuration.
-    settings = subprocess.check_output([BIN / "pip", "config", "list"], text=True)
-    pip = (
-        ["pip", "install"]
-        if re.search("index[-_]url", settings)
-        else ["uv", "pip", "install", f"--python={BIN}/python"]
-    )
     project = f".[{extras}]" if extras else "."
-    subprocess.check_call(
-        [*pip, "--quiet", "--constraint=constraints.txt", "--editable", project, *groups(*group_names)]
-    )
+    arguments = ["install", "--quiet", "--constraint=constraints.txt", "--editable", project, *groups(*group_names)]
+    # uv is five times as fast, but does not read pip's configuration: an index, a proxy or a certificate.
+    has_index = "index" in subprocess.check_output([BIN / "pip", "config", "list"], text=True)
+    if has_index or subprocess.call(["uv", "pip", *arguments, f"--python={BIN}/python"]):
+        subprocess.check_call(["pip", *arguments])
 
 
 def pytest(session: Session, *arguments: str, timeout: int = 300, env: dict[str, str] | None = None) -> None:
@@ -109,8 +105,7 @@ def types(session: Session) -> None:
 def unit(session: Session) -> None:
     """Run the tests that start no child processes."""
     install("test")
-    others = [f"--ignore=tests/{name}" for name in ("conformance", "e2e", "simulation", "typing")]
-    pytest(session, COMPUTING, "tests", *others, BUNDLED, "-m", "not real_etcd")
+    pytest(session, COMPUTING, *UNIT, "-m", "not real_etcd and not slow")
 
 
 @nox.session(tags=["test"])
@@ -210,6 +205,7 @@ def docs(session: Session) -> None:
 
 E2E = "tests/e2e"
 SUITES = {
+    "exhaustive": (COMPUTING, *UNIT, "-m", "slow"),
     "etcd": (WAITING, "tests/conformance", f"{E2E}/server/test_certificate_chains.py", "-m", "real_etcd"),
     "process": (
         *(WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/load", BUNDLED, "-m", "not slow"),

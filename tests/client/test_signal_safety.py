@@ -155,6 +155,7 @@ def responding() -> Iterator[Answering]:
 
 
 @pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.slow
 def test_a_renewal_that_is_interrupted_by_another_or_by_the_close(responding: Answering, closes: bool) -> None:
     for interrupt in everywhere(transport_threads):
         made = Pool(responding.endpoint)

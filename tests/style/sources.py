@@ -67,12 +67,16 @@ def module_name(path: Path) -> str:
 def python_files() -> tuple[Source, ...]:
     """Parse all Python files in the repository, except generated ones."""
     found = []
-    for path in text_files():
-        if path.suffix == ".py":
-            text = (ROOT / path).read_text()
-            found.append(Source(path, module_name(path), text, ast.parse(text, str(path))))
     gc.collect()
-    gc.freeze()  # every later collection would scan these millions of nodes
+    gc.disable()  # every collection, now or later, would scan these millions of nodes
+    try:
+        for path in text_files():
+            if path.suffix == ".py":
+                text = (ROOT / path).read_text()
+                found.append(Source(path, module_name(path), text, ast.parse(text, str(path))))
+        gc.freeze()
+    finally:
+        gc.enable()
     return tuple(found)
 
 

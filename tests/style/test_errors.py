@@ -16,7 +16,7 @@ OWN = {"write", "sent"}  # arguments of `coord._wire.error_mapping.error` itself
 def undeclared(source: Source) -> Iterator[str]:
     """Find attributes that are passed to an error but not declared by its class."""
     for node in ast.walk(source.tree):
-        if not isinstance(node, ast.Call):
+        if not isinstance(node, ast.Call) or not node.keywords:
             continue
         name = ast.unparse(node.func)
         kind = KINDS.get(name.rpartition(".")[2]) or MAKERS.get(name) or MAKERS.get(name.rpartition(".")[2])

@@ -343,6 +343,7 @@ def test_messages_on_a_stream() -> None:
     assert server.client.send(stream, b"late") == b""
 
 
+@pytest.mark.slow
 def test_a_server_waits_for_a_reader_that_is_behind() -> None:
     """A single long message is accepted whole; multiple messages are limited by the window."""
     server = Server()

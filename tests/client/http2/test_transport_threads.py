@@ -296,6 +296,7 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
         call(Pool(Endpoint(f"unix:{tmp_path}/none")))
 
 
+@pytest.mark.slow
 def test_a_call_during_another(server: Answering) -> None:
     """A signal handler that uses the client."""
     for interrupt in everywhere(transport_threads):
@@ -308,6 +309,7 @@ def test_a_call_during_another(server: Answering) -> None:
 
 # An interrupt between creating a socket and storing it leaves the unconnected socket to its finalizer.
 @pytest.mark.filterwarnings(r"ignore:unclosed .*laddr=\('0.0.0.0', 0\):ResourceWarning")
+@pytest.mark.slow
 def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> None:
     def interrupted() -> None:
         raise InterruptedByTest
@@ -326,6 +328,7 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> N
         calls.close()
 
 
+@pytest.mark.slow
 def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
     for interrupt in everywhere(Pool, PooledConnection):
         calls = Pool(server.endpoint)

@@ -222,7 +222,7 @@ class Run:
             assert len(got) == len(expected)
 
 
-@pytest.mark.parametrize("seed", range(300))
+@pytest.mark.parametrize("seed", [*range(30), *(pytest.param(n, marks=pytest.mark.slow) for n in range(30, 300))])
 def test_every_reader_sees_whole_revisions_in_order_without_gap_or_repetition(seed: int) -> None:
     run = Run(seed)
     for _ in range(600):

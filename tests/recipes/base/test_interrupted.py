@@ -130,6 +130,7 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
     "ignore:.*is released, because:RuntimeWarning",
     "ignore::pytest.PytestUnraisableExceptionWarning",  # an exception raised while a generator is being closed is lost
 )
+@pytest.mark.slow
 def test_a_signal_handler_raises(recipe: str) -> None:
     RECIPES[recipe](Client(Sandbox()))  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():

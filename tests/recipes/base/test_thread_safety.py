@@ -122,6 +122,7 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
         stock.acquire()
 
 
+@pytest.mark.slow
 def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
     """Regression: both threads saw one remaining receipt, and one of them got an `IndexError`."""
     mails: list[Queue] = []

@@ -226,6 +226,7 @@ def plans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return made
 
 
+@pytest.mark.slow
 def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[int]) -> None:
     sandbox = Sandbox()
     first, _ = opened(sandbox, 1, shards=500)

@@ -71,6 +71,7 @@ def read_all_keys(directory: Path) -> None:
         RangeResponse.FromString(state.range(RangeRequest(key=b"\0", range_end=b"\0")))
 
 
+@pytest.mark.slow
 def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
     file, target = tmp_path / "snapshot", tmp_path / "new" / "data"
     config = ServerConfig(data_dir=str(target))

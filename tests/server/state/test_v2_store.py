@@ -56,6 +56,7 @@ def test_a_member_that_restarts_agrees_with_one_that_does_not(seed):
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_a_read_shows_the_tree_at_its_start_whatever_changes_between_its_steps(seed):
     random, machine = Random(seed), Machine()
 

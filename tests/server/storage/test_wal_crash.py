@@ -99,6 +99,7 @@ def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: 
         assert recovered.entries == acknowledged
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
     """This includes the last write: it is complete, so a crash cannot explain the wrong checksum."""
     wal = new_log(RealFiles(), tmp_path, segment_size=2048)

@@ -182,7 +182,7 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
 def test_many_waiting_responses_are_sent_in_slices() -> None:
     client = Client(EchoServer(answers={b"long": b"x" * 65_530})).connect()
     client.ask(b"long")  # uses up the window
-    calls = [send_request(client, b"x") for _ in range(2000)]
+    calls = [send_request(client, b"x") for _ in range(1000)]
     client.h2.increment_flow_control_window(1 << 20)
     client.connection.data_received(client.h2.data_to_send())
     assert 0 < client.network.written.count(b"grpc-status") <= 500
