@@ -8,8 +8,8 @@ for its own files. The hook therefore closes ours and opens none.
 
 The C library's resolver has internal locks. If another thread holds one during the fork, the child deadlocks on its
 first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
-module that is being imported. Lookups and the imports of background threads are therefore bracketed by `block_forks`
-and `unblock_forks`, and a fork waits for those in progress.
+module that is being imported, and to pydantic-core's one-time initializations. Background threads therefore do such
+work between `block_forks` and `unblock_forks`, and a fork waits until it is done.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from coord._system import processes
@@ -94,6 +94,16 @@ def block_forks() -> None:
 def unblock_forks() -> None:
     """Mark the end of a DNS lookup or an import."""
     _blocking_threads.discard(threading.get_ident())
+
+
+@contextmanager
+def blocked() -> Iterator[None]:
+    """Call `block_forks` before the block, and `unblock_forks` after it."""
+    block_forks()
+    try:
+        yield
+    finally:
+        unblock_forks()
 
 
 def _before_fork() -> None:

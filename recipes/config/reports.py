@@ -19,6 +19,7 @@ from hashlib import blake2b
 from typing import Any, Final, Literal
 from urllib.parse import unquote
 
+from coord._core import fork
 from coord._core.backend import Backend, Declared
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, RequestRefused, UsageError
@@ -235,7 +236,8 @@ class Reporter:
 
     @cached_property
     def _document(self) -> bytes:
-        return encode_json(self._json_schema())
+        with fork.blocked():
+            return encode_json(self._json_schema())
 
     @cached_property
     def _digest(self) -> str:
@@ -274,6 +276,7 @@ class Reporter:
     def _encode(self, state: ConfigState[Any]) -> bytes:
         rejected, error = 0, ""
         if state.error is not None:
-            rejected, error = state.stored_revision, describe_rejection(state.error, self._schema)
+            with fork.blocked():
+                rejected, error = state.stored_revision, describe_rejection(state.error, self._schema)
         status = ProcessStatus(self._name, state.revision, rejected, error, tuple(sorted(state.kept)), self._digest)
         return encode_json(asdict(status))

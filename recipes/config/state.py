@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.backoff import exponential_delay
 from coord._core.model import EventKind, KeyValue, WatchEvent
@@ -139,7 +140,8 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
             if before.stored_revision < items[rollout_key].mod_revision:
                 logger.error("the value of %r is not a valid rollout and is ignored", rollout_key)
         try:
-            built = self._layers.build(texts)
+            with fork.blocked():  # a child that was forked during pydantic's first error hung on its own
+                built = self._layers.build(texts)
         except ConfigInvalid as error:
             refusal = ConfigInvalid(str(error), revision=revision)
             refusal.__cause__ = error.__cause__

@@ -281,6 +281,39 @@ with coord.connect(endpoint) as client, client.config("kept-config/", Settings) 
     )
 
 
+def test_a_fork_waits_for_a_validation_in_the_background(forked_server: ServerProcess) -> None:
+    run(
+        forked_server,
+        """
+import coord, threading, time
+from coord._core import fork
+from dataclasses import dataclass
+
+fork.BLOCK_SECONDS = 30
+lock, validating = threading.Lock(), threading.Event()
+
+@dataclass
+class Settings:
+    workers: int = 1
+
+    def __post_init__(self):
+        with lock:  # like the locks inside pydantic-core
+            if self.workers == 2:
+                validating.set()
+                time.sleep(0.2)
+
+with coord.connect(endpoint) as client, client.config("validated-config/", Settings):
+    client.put("validated-config/workers", "2")
+    validating.wait()
+
+    def look():
+        assert not lock.locked()
+
+    check(forked(look))
+""",
+    )
+
+
 def test_a_child_reads_the_configuration_of_its_parent_without_a_server() -> None:
     with make_server("bundled") as server:
         server.start()

@@ -183,11 +183,8 @@ class Connection(_Owner):
         Raises:
             CoordError: If a failure is not retryable, or the deadline has passed.
         """
-        fork.block_forks()  # the child would wait forever for the module's lock
-        try:
+        with fork.blocked():  # the child would wait forever for the module's lock
             import tenacity  # deferred: it imports Tornado if that is installed
-        finally:
-            fork.unblock_forks()
 
         failures = [first]  # tenacity starts with it, so that its policy applies to the first retry too
 
