@@ -9,7 +9,7 @@ for its own files. The hook therefore closes ours and opens none.
 The C library's resolver has internal locks. If another thread holds one during the fork, the child deadlocks on its
 first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
 module that is being imported, and to pydantic-core's one-time initializations. Background threads therefore do such
-work between `block_forks` and `unblock_forks`, and a fork waits until it is done.
+work inside `blocked`, and a fork waits until it is done.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def unblock_forks() -> None:
 
 @contextmanager
 def blocked() -> Iterator[None]:
-    """Call `block_forks` before the block, and `unblock_forks` after it."""
+    """Make forks in other threads wait until the block ends, for at most `BLOCK_SECONDS`. Not reentrant."""
     block_forks()
     try:
         yield

@@ -250,7 +250,7 @@ def _make_state(
     )
     state.restore()
     if state.members.get(identity.member_id) is None:
-        # It is in memory, or rebuilds a lost database from the log of a cluster that it founded alone.
+        # Either an in-memory server, or a single-member cluster that is rebuilding its lost database from the log.
         peers = config.initial_advertise_peer_urls
         state.members.put(MemberMessage(ID=identity.member_id, peerURLs=peers))
         backend.seal(*backend.applied)

@@ -301,7 +301,7 @@ class ChangeLog(ABC, Generic[S]):
             lease = await self._lease((self._key, key), ttl, retrier)
         append, base = self._append(attempt, key, lease), self._base(attempt, lease)
         if append and not base:
-            # A sixth cheaper than the complete request, which follows if this fails and finds out why.
+            # Fast path without a nested transaction. If it fails, the complete request below determines the cause.
             flat = Txn((receipt.unchanged, *append.compares), (*append.then, self._read_all, count))
             if response := await self._resolve(flat, retrier):
                 return self._snapshot(response.range(-2), response.header.revision, seen)

@@ -140,7 +140,7 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
             if before.stored_revision < items[rollout_key].mod_revision:
                 logger.error("the value of %r is not a valid rollout and is ignored", rollout_key)
         try:
-            with fork.blocked():  # a child that was forked during pydantic's first error hung on its own
+            with fork.blocked():  # a child forked during validation could deadlock in pydantic-core
                 built = self._layers.build(texts)
         except ConfigInvalid as error:
             refusal = ConfigInvalid(str(error), revision=revision)

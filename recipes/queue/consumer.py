@@ -155,7 +155,7 @@ class Consumer:
         if not result.range(1).count:
             cursor.lost(page)
             if contended:
-                # Cached at once, or `choose` would take it for a new page and restart its age.
+                # Store it first. `choose` would otherwise treat it as a complete read and reset the page's age.
                 page = cursor.page = self._head.with_jobs(page, result)
                 if page.first_jobs:
                     return page

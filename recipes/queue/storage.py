@@ -156,7 +156,7 @@ class QueueEntry(NamedTuple):
 
 
 def _parse(slot: str, fields: dict[str, Any], order: int = 0) -> QueueEntry | None:
-    """Parse a job's slot and its stored fields. `order` applies if they specify none."""
+    """Parse a job's slot and its stored fields. `order` is the default for the field of that name."""
     if (match := _SLOT.fullmatch(slot)) is None:
         return None
     priority, revision, job = match.groups()

@@ -398,11 +398,9 @@ def _split(address: str) -> tuple[str, str]:
 
 
 def _look_up(host: str, port: str, flags: int = 0) -> list[SocketAddress]:
-    fork.block_forks()  # the child would inherit resolver and import locks
     try:
-        found: Sequence[tuple[Any, ...]] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+        with fork.blocked():  # the child would inherit resolver and import locks
+            found: Sequence[tuple[Any, ...]] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     except UnicodeError as error:
         raise socket.gaierror(socket.EAI_NONAME, "not a valid host name") from error
-    finally:
-        fork.unblock_forks()
     return [(family, address) for family, _, _, _, address in found]

@@ -21,6 +21,7 @@ from coord.server.runtime.scheduler import Job
 from coord.server.runtime.steps import UNIT_BYTES, WAIT, Steps
 from coord.server.state.auth import Caller
 from coord.server.state.ranges import Parts, check_streamable, is_large, stream_parts
+from coord.server.state.txn import INDEXED_TARGETS
 from coord.server.state.validation import check_delete, check_put, check_range, check_txn, readonly_ranges
 from coord.server.transport.grpc_calls import is_congested, per_connection
 from coord.server.transport.handler_table import CallStream, Context, Reply, Route, Rule
@@ -28,7 +29,6 @@ from coord.server.transport.handler_table import CallStream, Context, Reply, Rou
 T = TypeVar("T")
 
 _SMALL_TXN_KEYS = 3
-_INDEXED_TARGETS = frozenset((rpc_pb2.Compare.VERSION, rpc_pb2.Compare.CREATE, rpc_pb2.Compare.MOD))
 _RANGE_END = attrgetter("range_end")
 _TARGET = attrgetter("target")
 _SERIALIZABLE = attrgetter("serializable")
@@ -227,7 +227,7 @@ def _is_small(compares: list[rpc_pb2.Compare], reads: list[rpc_pb2.RangeRequest]
     """Return whether a transaction costs about as much as reading one key. Comparing a large value does not."""
     parts = [*compares, *reads]
     few_keys = len(parts) <= _SMALL_TXN_KEYS and not any(map(_RANGE_END, parts))
-    return few_keys and _INDEXED_TARGETS.issuperset(map(_TARGET, compares))
+    return few_keys and INDEXED_TARGETS.issuperset(map(_TARGET, compares))
 
 
 def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:

@@ -219,7 +219,7 @@ def check_consistency(recovered: Recovered, applied: tuple[int, int], stored_ide
             f"the log belongs to {identity}, but the database belongs to another member. Do not mix data directories."
         )
     if stored_identity is None and not recovered.last_index:
-        # Only the database knew the other members, so this one would lead a second cluster with the same ID.
+        # The membership was stored only in the database. Starting now would create a second cluster with the same ID.
         raise BootRefused(
             "the database is missing, and the log is empty. Move the data directory and the log aside, and start again."
         )

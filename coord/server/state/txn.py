@@ -84,7 +84,8 @@ _OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     Compare.GREATER: operator.gt,
     Compare.LESS: operator.lt,
 }
-_INDEXED: Final = frozenset((Compare.CREATE, Compare.MOD, Compare.VERSION))
+INDEXED_TARGETS: Final = frozenset((Compare.CREATE, Compare.MOD, Compare.VERSION))
+"""The targets that can be compared without reading a record."""
 
 _OPERATION_UNITS: Final = 4
 _DELETED_PER_STEP: Final = 250
@@ -156,7 +157,7 @@ class Transaction:
     def _holds_in_index(self, compare: pb.Compare) -> bool | None:
         """Evaluate the usual comparison, of one key's revision or version. Return None for any other."""
         store, target = self._store, compare.target
-        if target not in _INDEXED or compare.range_end or self._revision != store.read_revision:
+        if target not in INDEXED_TARGETS or compare.range_end or self._revision != store.read_revision:
             return None
         key, (position, field) = compare.key, _COMPARED[target]
         current = store.index.metadata(key)[position - 1] if key in store.index.live else 0
