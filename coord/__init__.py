@@ -100,7 +100,6 @@ if TYPE_CHECKING:
     from coord.errors import Unavailable as Unavailable
     from coord.errors import UsageError as UsageError
     from coord.errors import WaitTimeout as WaitTimeout
-    from coord.events import add_listener as add_listener
     from coord.recipes._blocking._base.guard import Guard as Guard
     from coord.recipes._blocking.config.config import Config as Config
     from coord.recipes._blocking.election import Election as Election

@@ -74,7 +74,6 @@ if TYPE_CHECKING:
         UsageError,
         WaitTimeout,
     )
-    from coord.events import add_listener
     from coord.recipes._base.guard import AsyncGuard as Guard
     from coord.recipes.config.config import AsyncConfig as Config
     from coord.recipes.config.state import ConfigChange
@@ -129,7 +128,6 @@ if TYPE_CHECKING:
         "UsageError",
         "View",
         "WaitTimeout",
-        "add_listener",
         "adopt",
         "barrier",
         "cache",

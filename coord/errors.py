@@ -20,7 +20,7 @@ CoordError
 ├── ForkedError
 ├── NotConfigured
 ├── LocalServerError
-├── HistoryLost
+├── ClusterReset
 ├── LeaseLost
 │   ├── LockLost
 │   ├── LeadershipLost
@@ -190,7 +190,7 @@ class OutcomeUnknown(RequestError):
     outcome_known = False
 
 
-class HistoryLost(CoordError):
+class ClusterReset(CoordError):
     """The cluster was replaced or restored from a backup. Earlier revisions and locks are invalid.
 
     Discard cached data, then acquire locks and open watches again. The client itself remains usable.

@@ -9,8 +9,8 @@ from typing import TypeVar
 import coord
 from coord.errors import (
     CallTimeout,
+    ClusterReset,
     CoordError,
-    HistoryLost,
     LeaseLost,
     NotOwner,
     OutcomeUnknown,
@@ -30,7 +30,7 @@ def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T
     while not leader.ended:
         try:
             return request()
-        except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded, HistoryLost, LeaseLost, NotOwner) as error:
+        except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded, ClusterReset, LeaseLost, NotOwner) as error:
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("the leader of %r cannot start work: %s", leader.name, error)

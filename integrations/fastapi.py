@@ -155,7 +155,7 @@ class Coord:
         Args:
             prefix: Prefix of the keys.
             model: A pydantic model, a dataclass, a TypedDict, or `dict`.
-            options: Further arguments of `coord.config`, such as defaults, env_prefix and cache.
+            options: Further arguments of `coord.config`, such as defaults, env_prefix and cache_file.
         """
         config: Any = None
 

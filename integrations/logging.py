@@ -56,4 +56,4 @@ def _follow(event: AnyEvent) -> None:
             _held.remove((fork.generation(), event.kind, event.name, event.fence))
 
 
-coord.add_listener(_follow)
+coord.events.add_listener(_follow)

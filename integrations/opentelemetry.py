@@ -41,7 +41,7 @@ def instrument(
     if _remove is None:
         tracer = trace.get_tracer("coord", tracer_provider=tracer_provider)
         meter = metrics.get_meter("coord", meter_provider=meter_provider)
-        _remove = coord.add_listener(_Recorder(tracer, meter))
+        _remove = coord.events.add_listener(_Recorder(tracer, meter))
 
 
 def uninstrument() -> None:

@@ -38,7 +38,7 @@ def install(registry: CollectorRegistry = REGISTRY) -> Callable[[], None]:
     Raises:
         ValueError: If the registry has these metrics already.
     """
-    return coord.add_listener(_Metrics(registry))
+    return coord.events.add_listener(_Metrics(registry))
 
 
 class _Metrics:

@@ -29,14 +29,14 @@ def live(
         settings: The settings class.
         prefix: Prefix of the keys. ``/app/debug`` is the field `debug`, ``/app/db/host`` the field `host` of `db`.
         arguments: Values that take precedence over all sources, as in ``Settings(debug=True)``.
-        options: Further arguments of `coord.config`, such as cache, on_change and timeout.
+        options: Further arguments of `coord.config`, such as cache_file, on_change and timeout.
 
     Returns:
         The open configuration. It is kept up to date until it is closed or the process exits.
 
     Raises:
         ConfigInvalid: If the values fail validation.
-        CallTimeout: If coord's server is unreachable and there is no `cache` file.
+        CallTimeout: If coord's server is unreachable and there is no `cache_file`.
         UsageError: If an argument is invalid.
     """
     model: Any = _with_stored_values(settings, arguments, first=False)

@@ -126,9 +126,9 @@ class AsyncRecipes(Checked):
     def semaphore(
         self: RecipeClient,
         name: str | bytes,
-        value: int = 1,
+        value: int,
         *,
-        permits: int = 1,
+        weight: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
@@ -142,15 +142,7 @@ class AsyncRecipes(Checked):
         from coord.recipes.locks.semaphore import AsyncSemaphore
 
         return AsyncSemaphore(
-            self,
-            name,
-            value,
-            permits=permits,
-            ttl=ttl,
-            timeout=timeout,
-            on_lost=on_lost,
-            max_hold=max_hold,
-            label=label,
+            self, name, value, weight=weight, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
         )
 
     def locks(
@@ -253,7 +245,7 @@ class AsyncRecipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         max_attempts: int | None = None,
-        wait: bool = True,
+        on_conflict: Literal["skip", "wait", "raise"] = "wait",
         on_lost: Callable[[AsyncOnceGuard], object] | None = None,
     ) -> AsyncOnce:
         """A job that runs once per cluster: ``@client.once("migrate-42")``.
@@ -262,26 +254,28 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.jobs.once import AsyncOnce
 
-        return AsyncOnce(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
+        return AsyncOnce(
+            self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
+        )
 
     def unique(
         self: RecipeClient,
         name: str | bytes,
         *,
-        expiry: Duration | None = None,
+        period: Duration | None = None,
         on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncUniqueGuard], object] | None = None,
     ) -> AsyncUnique:
-        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", period="10m")``.
 
         See `coord.aio.unique`.
         """
         from coord.recipes.jobs.unique import AsyncUnique
 
         return AsyncUnique(
-            self, name, expiry=expiry, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost
+            self, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost
         )
 
     def every(
@@ -409,7 +403,7 @@ class AsyncRecipes(Checked):
         panic_threshold: float = 0,
         tags: Mapping[str, str] | None = None,
         layout: Layout = "coord",
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> AsyncView:
         """A live view of the instances of a service: ``async with client.discover("orders") as view: view.instances``.
@@ -426,7 +420,7 @@ class AsyncRecipes(Checked):
             panic_threshold=panic_threshold,
             tags=tags,
             layout=layout,
-            cache=cache,
+            cache_file=cache_file,
             timeout=timeout,
         )
 
@@ -476,7 +470,7 @@ class AsyncRecipes(Checked):
         defaults: Any = None,
         file: str | os.PathLike[str] | None = None,
         env_prefix: str | None = None,
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         keep: int = 100,
         author: str | None = None,
         id: str | None = None,
@@ -498,7 +492,7 @@ class AsyncRecipes(Checked):
             defaults=defaults,
             file=file,
             env_prefix=env_prefix,
-            cache=cache,
+            cache_file=cache_file,
             keep=keep,
             author=author,
             id=id,
@@ -509,9 +503,9 @@ class AsyncRecipes(Checked):
         )
 
     def cache(
-        self: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT
+        self: RecipeClient, key: str | bytes, *, prefix: bool = False, timeout: Timeout = DEFAULT
     ) -> AsyncKeyCache:
-        """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
+        """A live copy of a key or a prefix: ``async with client.cache("app/", prefix=True) as cache: cache["app/x"]``.
 
         See `coord.aio.cache`.
         """
@@ -545,7 +539,7 @@ class AsyncRecipes(Checked):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
-        ttl: Duration | None = None,
+        period: Duration | None = None,
     ) -> AsyncCounter:
         """An integer shared between processes: ``await client.counter("stock").add()``.
 
@@ -553,7 +547,7 @@ class AsyncRecipes(Checked):
         """
         from coord.recipes.counter import AsyncCounter
 
-        return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
+        return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum, period=period)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
         """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.

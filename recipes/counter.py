@@ -35,11 +35,11 @@ class Bounds(NamedTuple):
 
 
 class CounterOptions(NamedTuple):
-    """The arguments of a counter, with `ttl` in seconds."""
+    """The arguments of a counter, with `period` in seconds."""
 
     start: int = 0
     bounds: Bounds = Bounds()
-    ttl: float | None = None
+    period: float | None = None
 
 
 @lru_cache(maxsize=256)
@@ -97,9 +97,9 @@ class StoredCounter(ChangeLog[int]):
         return state + amount if bounds.allow(state + amount) else None
 
     def _period(self, current: Period | None, now: int) -> Period | None:
-        if current is not None or self._options.ttl is None:
+        if current is not None or self._options.period is None:
             return current
-        return Period(linger=0, end=now + math.ceil(self._options.ttl * SECOND))
+        return Period(linger=0, end=now + math.ceil(self._options.period * SECOND))
 
     def _value(self, state: int | None) -> int:
         return self._options.start if state is None else state
@@ -120,11 +120,11 @@ class AsyncCounter(Named):
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
-        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
-            some time later. Further updates do not extend the period.
+        period: If given, the counter restarts from `start` this long after its first update, and its keys are
+            deleted some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `period` is invalid.
 
     Example:
         >>> import coord
@@ -144,7 +144,7 @@ class AsyncCounter(Named):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
-        ttl: Duration | None = None,
+        period: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
         bounds = Bounds(
@@ -152,7 +152,10 @@ class AsyncCounter(Named):
             None if maximum is None else check_int(maximum, "maximum"),
         )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        key, options = self._key, CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+        key, options = (
+            self._key,
+            CounterOptions(start, bounds, None if period is None else ttl_seconds(period, "period")),
+        )
         self._stored = PerBackend(client, lambda backend: StoredCounter(backend, key, options, time.time))
 
     async def get(self, *, timeout: Timeout = DEFAULT) -> int:

@@ -33,8 +33,8 @@ from coord._core.subtasks import async_call_in_subtask, ended_itself
 from coord.errors import (
     CallTimeout,
     ClosedError,
+    ClusterReset,
     Compacted,
-    HistoryLost,
     LeadershipLost,
     LeaseLost,
     LockTimeout,
@@ -250,7 +250,7 @@ class LeadershipTransfer:
             OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
             LeadershipLost: If leadership was lost.
             NotOwner: If the leader had resigned.
-            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
         """
         try:
             await self._run()
@@ -527,7 +527,7 @@ class Candidacy(WaitQueue, Generic[L]):
                         guard._mark_lost()
                 except Compacted:
                     self._stop_watching()
-                except HistoryLost:
+                except ClusterReset:
                     guard._mark_lost()
         return guard.state not in ENDED
 
@@ -695,7 +695,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
             CallTimeout: If the transfer did not complete in time. The leader is unchanged.
             OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
             LeadershipLost: If leadership had already been lost.
-            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
         """
         await self._leadership().transfer(to, timeout=timeout)
 
@@ -725,7 +725,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         """Return all candidates, leader first.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         contenders = await run_async(
             self._queue(self._client._backend).contenders(client_deadline(self._client, timeout))
@@ -736,7 +736,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         """Return the current leader, or None if there is none.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         return next(map(as_leader, await self.candidates(timeout=timeout)), None)
 
@@ -765,7 +765,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
         The first report is yielded immediately, and further reports when the role changes and after each interval.
         Stopping the iteration resigns leadership or leaves the queue. The campaign survives server failures; after
-        `HistoryLost`, this process remains a follower for at least one TTL.
+        `ClusterReset`, this process remains a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -886,7 +886,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                             lost = leader.ended.is_set()
                     if not lost and await run_async(leader._release()):
                         return result
-            except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
+            except ClusterReset as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
             except BaseException as error:
                 if isinstance(error, SystemExit) or not ended_itself(error):

@@ -19,7 +19,7 @@ import math
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -254,8 +254,8 @@ class AsyncRateLimit(Named):
         self._rate = speed
         self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
-    async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
-        """Consume `n` tokens, waiting until they are available.
+    async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> Literal[True]:
+        """Consume `n` tokens, waiting until they are available, and return True.
 
         Waiting callers take turns, but a new caller that finds enough tokens does not wait for them. By default there
         is no timeout; a timeout of 0 does not wait. A caller that gives up while it waits consumes no tokens.
@@ -268,6 +268,7 @@ class AsyncRateLimit(Named):
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
         await run_async(self._bucket().acquire(self._check_tokens(n), options))
+        return True
 
     async def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.

@@ -33,9 +33,9 @@ from coord._core.validation import check_int
 from coord.errors import (
     CallTimeout,
     ClosedError,
+    ClusterReset,
     Compacted,
     CoordError,
-    HistoryLost,
     MessagesMissed,
     OutcomeUnknown,
     Unavailable,
@@ -282,7 +282,7 @@ class Reader:
                 raise ClosedError("the subscription was closed")
             try:
                 await self._fill_buffer(limit)
-            except HistoryLost:
+            except ClusterReset:
                 self._stop_watching()
                 self._next_revision = 0
                 raise
@@ -320,7 +320,7 @@ class Reader:
             return  # `_next` retries, unless the reader has since been closed.
         items, revision = found.range(1).items, found.header.revision
         if start > revision + 1:
-            raise HistoryLost(
+            raise ClusterReset(
                 f"revision {start} of the topic {keys.topic!r} does not exist yet; the current revision is {revision}"
             )
         trimmed = keys.parse_trimmed(found.range(0).first)
@@ -377,7 +377,7 @@ class AsyncSubscription(Reader, Checked):
         Raises:
             WaitTimeout: If no message arrives in time.
             MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
-            HistoryLost: If the cluster was replaced or restored. The next call starts with the messages that it has
+            ClusterReset: If the cluster was replaced or restored. The next call starts with the messages that it has
                 retained.
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
@@ -462,7 +462,7 @@ class AsyncTopic(Publisher):
         """
         try:
             return await run_async(self._publish(to_bytes(value), self._retrier(timeout)))
-        except HistoryLost:
+        except ClusterReset:
             self._known_revision = 0  # the revisions of another cluster may be smaller
             raise
 

@@ -191,9 +191,9 @@ def rwlock(
 
 def semaphore(
     name: str | bytes,
-    value: int = 1,
+    value: int,
     *,
-    permits: int = 1,
+    weight: int = 1,
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[Permit], object] | None = None,
@@ -207,7 +207,7 @@ def semaphore(
     Args:
         name: The name of the semaphore.
         value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
-        permits: How many permits each acquisition takes.
+        weight: How many permits each acquisition takes.
         ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
@@ -215,7 +215,7 @@ def semaphore(
         label: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, `value` or a duration is invalid, or `permits` exceeds `value`.
+        UsageError: If the name is empty, `value` or a duration is invalid, or `weight` exceeds `value`.
 
     Example:
         >>> import coord
@@ -231,7 +231,7 @@ def semaphore(
         default_or_later(),
         name,
         value,
-        permits=permits,
+        weight=weight,
         ttl=ttl,
         timeout=timeout,
         on_lost=on_lost,
@@ -369,8 +369,10 @@ def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockG
 
     This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
 
+    Provisional: it may change in a minor release.
+
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     from coord.recipes._blocking.locks.graph import lock_graph
 
@@ -421,7 +423,7 @@ def once(
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     max_attempts: int | None = None,
-    wait: bool = True,
+    on_conflict: Literal["skip", "wait", "raise"] = "wait",
     on_lost: Callable[[OnceGuard], object] | None = None,
 ) -> Once:
     """A job that runs once per cluster: ``@client.once("migrate-42")``.
@@ -435,9 +437,10 @@ def once(
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
-            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
-            the job.
+        on_conflict: What to do if another process is running the job. "wait" waits for its result. "raise" immediately
+            raises `AlreadyRunning`. "skip" returns None after verifying that the other process is alive, which takes up
+            to about half its `ttl`; if that process has died, this call runs the job. A ``with`` block cannot be
+            skipped, so it raises `AlreadyRunning` instead.
         on_lost: As for `lock`.
 
     Raises:
@@ -454,26 +457,28 @@ def once(
     """
     from coord.recipes._blocking.jobs.once import Once
 
-    return Once(default, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
+    return Once(
+        default, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
+    )
 
 
 def unique(
     name: str | bytes,
     *,
-    expiry: Duration | None = None,
+    period: Duration | None = None,
     on_conflict: Literal["skip", "wait", "raise"] = "skip",
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[UniqueGuard], object] | None = None,
 ) -> Unique:
-    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", period="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
     arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+        period: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
             from overlapping.
         on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
             "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
@@ -492,12 +497,12 @@ def unique(
         >>> def sync():
         ...     return "synchronized"
         >>> with coord.connect("memory://") as client:
-        ...     [client.unique("sync", expiry="10m").run(sync) for _ in range(2)]
+        ...     [client.unique("sync", period="10m").run(sync) for _ in range(2)]
         ['synchronized', None]
     """
     from coord.recipes._blocking.jobs.unique import Unique
 
-    return Unique(default, name, expiry=expiry, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return Unique(default, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
 
 def every(
@@ -766,7 +771,7 @@ def discover(
     panic_threshold: float = 0,
     tags: Mapping[str, str] | None = None,
     layout: Layout = "coord",
-    cache: str | os.PathLike[str] | None = None,
+    cache_file: str | os.PathLike[str] | None = None,
     timeout: Timeout = DEFAULT,
 ) -> View:
     """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
@@ -784,8 +789,8 @@ def discover(
         tags: Include only instances whose metadata contains all of these entries.
         layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
             and CoreDNS.
-        cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
-            view is opened.
+        cache_file: The path of a file that stores the last known instances. It is used if the server is unreachable
+            when the view is opened.
         timeout: The timeout of the initial read.
 
     Raises:
@@ -809,7 +814,7 @@ def discover(
         panic_threshold=panic_threshold,
         tags=tags,
         layout=layout,
-        cache=cache,
+        cache_file=cache_file,
         timeout=timeout,
     )
 
@@ -823,7 +828,7 @@ def instances(service: str = "", *, layout: Layout = "coord", timeout: Timeout =
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     from coord.recipes._blocking.registry.discover import instances
 
@@ -911,7 +916,7 @@ def config(
     defaults: Any = None,
     file: str | os.PathLike[str] | None = None,
     env_prefix: str | None = None,
-    cache: str | os.PathLike[str] | None = None,
+    cache_file: str | os.PathLike[str] | None = None,
     keep: int = 100,
     author: str | None = None,
     id: str | None = None,
@@ -938,8 +943,8 @@ def config(
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
-        cache: The path of a file that stores the last valid state. It is used at startup if the server is unreachable,
-            or if the stored values are invalid or lost.
+        cache_file: The path of a file that stores the last valid state. It is used at startup if the server is
+            unreachable, or if the stored values are invalid or lost.
         keep: The number of changes to keep in the history.
         author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
             and hostname. The history also names the client's user.
@@ -957,7 +962,7 @@ def config(
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client, client.config("/app/") as config:
-        ...     change = config.update(level="debug", workers=4)
+        ...     change = config.update({"level": "debug", "workers": 4})
         ...     config.current
         {'level': 'debug', 'workers': 4}
     """
@@ -970,7 +975,7 @@ def config(
         defaults=defaults,
         file=file,
         env_prefix=env_prefix,
-        cache=cache,
+        cache_file=cache_file,
         keep=keep,
         author=author,
         id=id,
@@ -981,8 +986,8 @@ def config(
     )
 
 
-def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) -> KeyCache:
-    """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
+def cache(key: str | bytes, *, prefix: bool = False, timeout: Timeout = DEFAULT) -> KeyCache:
+    """A live copy of a key or a prefix: ``with client.cache("app/", prefix=True) as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
     lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
@@ -991,8 +996,8 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
     Provisional: it may change in a minor release.
 
     Args:
-        key: The key prefix, or a single key if ``prefix=False``.
-        prefix: False to cache only the key itself.
+        key: The key, or with ``prefix=True`` the key prefix.
+        prefix: Whether to cache all keys that start with `key`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -1001,7 +1006,7 @@ def cache(key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     with client.cache("settings/") as cache:
+        ...     with client.cache("settings/", prefix=True) as cache:
         ...         put = client.put("settings/level", "3")
         ...         (cache.get("settings/level", at_least=put.revision)).text
         '3'
@@ -1063,7 +1068,7 @@ def counter(
     start: int = 0,
     minimum: int | None = None,
     maximum: int | None = None,
-    ttl: Duration | None = None,
+    period: Duration | None = None,
 ) -> Counter:
     """An integer shared between processes: ``client.counter("stock").add()``.
 
@@ -1074,11 +1079,11 @@ def counter(
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
-        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
-            some time later. Further updates do not extend the period.
+        period: If given, the counter restarts from `start` this long after its first update, and its keys are
+            deleted some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `period` is invalid.
 
     Example:
         >>> import coord
@@ -1089,7 +1094,7 @@ def counter(
     """
     from coord.recipes._blocking.counter import Counter
 
-    return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
+    return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, period=period)
 
 
 def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
@@ -1329,6 +1334,7 @@ def latch(name: str | bytes, count: int) -> Latch:
         ...     latch.wait()
         1
         0
+        True
     """
     from coord.recipes._blocking.barriers.latch import Latch
 

@@ -25,7 +25,7 @@ from coord._core.model import TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.watch import WatchSpec
-from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, LeaseNotFound, OutcomeUnknown, Unavailable
+from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
 from coord.ops import Compare, Txn
 
 T = TypeVar("T")
@@ -233,7 +233,7 @@ class BackendBase(Backend):
             if error.facts.get("text") == SILENT.text:
                 # Releasing a ticket again tells the ledger of the second deletion, so that the key is not reused.
                 return await self._withdraw(tuple(leaving.values()), give_up)
-            if isinstance(error, HistoryLost):
+            if isinstance(error, ClusterReset):
                 self.keeper.lose_all("history")
             return True
         # If two callers delete the same key, the second finds nothing, which does not mean the key was lost.

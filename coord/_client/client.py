@@ -242,7 +242,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
         return (await self.read(request, timeout=timeout)).first
@@ -267,7 +267,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         check_int(limit, "limit", minimum=0)
         check_int(revision, "revision", minimum=0)
@@ -280,7 +280,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return await self._caller.run(calls.fetch(request, self._namespace), timeout)
 
@@ -301,7 +301,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             UsageError: If the page size is not positive, or the revision is negative.
             Compacted: If the revision was compacted before the last page was read.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         check_int(page, "page", minimum=1)
         check_int(revision, "revision", minimum=0)
@@ -336,7 +336,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If more than one of `lease`, `keep_lease` and `ttl` is given.
             OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
         if ttl is None:
@@ -360,7 +360,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return await self._caller.run(calls.put(request, self._namespace), timeout)
 
@@ -378,7 +378,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
         return await self._caller.run(calls.delete(request, self._namespace), timeout)
@@ -393,7 +393,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         await self._caller.run(calls.compact(revision, physical=physical), timeout)
 
@@ -515,7 +515,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             UsageError: If the name is empty, or `max_revisions` is not positive.
             PermissionDenied: If the user may read none of the keys.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
 
         Example:
             >>> import coord
@@ -547,7 +547,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If the name is empty, or the store has not reached `after`.
             PermissionDenied: If the user may read none of the keys.
             CallTimeout, Unavailable: If the server is unreachable at the start.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         from coord._client.history.follow import Follower
         from coord._client.history.scope import Scope
@@ -569,7 +569,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         may not read those keys.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         from coord.recipes._base.processes import parse_processes
 
@@ -589,13 +589,15 @@ class AsyncClient(ClientBase, AsyncRecipes):
         chosen = self._caller.endpoint(endpoint)
         return await self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
-    async def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
+    async def members(self, *, serializable: bool = False, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Return the members of the cluster.
+
+        With `serializable`, one member responds by itself. That works without a quorum, but may be out of date.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._caller.run(calls.members(linearizable=linearizable), timeout)
+        return await self._caller.run(calls.members(linearizable=not serializable), timeout)
 
     async def leader(self, *, timeout: Timeout = DEFAULT) -> str:
         """Return the address of the cluster's leader.
@@ -612,8 +614,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
         This avoids a full scan of a large store; see `Inventory` for its limitations. Pass ``locks=False`` to skip
         locks and elections, which take the longest to find. `timeout` applies to each step of the search.
 
+        Provisional: this method and its result may change in a minor release.
+
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         from coord._client.operations.inventory import async_read_inventory
 
@@ -626,13 +630,15 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
+        Provisional: this method and its result may change in a minor release.
+
         Args:
             lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
             hashes: Compare the members' data, which makes each of them read its whole database.
             timeout: How long to wait for each server.
 
         Raises:
-            HistoryLost, ClosedError.
+            ClusterReset, ClosedError.
         """
         from coord._client.operations.doctor import AsyncDoctor
 
@@ -668,7 +674,7 @@ class AsyncClientTxn(TxnBuilder, Checked):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
         return await self._caller.run(call, timeout)

@@ -78,8 +78,8 @@ class _NetworkBackend(BackendBase):
         return str(self._connection.core.settings.identity)
 
     @property
-    def history_lost_at(self) -> float:
-        """See `Backend.history_lost_at`."""
+    def cluster_reset_at(self) -> float:
+        """See `Backend.cluster_reset_at`."""
         return self._history.lost_at
 
     @property

@@ -196,8 +196,8 @@ class Backend(Protocol):
         ...
 
     @property
-    def history_lost_at(self) -> float:
-        """The time at which the client last detected `HistoryLost`; minus infinity if it never did."""
+    def cluster_reset_at(self) -> float:
+        """The time at which the client last detected `ClusterReset`; minus infinity if it never did."""
         ...
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -229,7 +229,7 @@ class Backend(Protocol):
             CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
             RequestRefused: If the server rejected the request.
-            HistoryLost: If the cluster was replaced or rolled back.
+            ClusterReset: If the cluster was replaced or rolled back.
             ClosedError: If the client was closed.
         """
         ...

@@ -42,15 +42,15 @@ def seconds(value: Duration, name: str) -> float:
     return float(min(number, LONGEST))
 
 
-def ttl_seconds(ttl: Duration) -> float:
-    """Convert a lease TTL to seconds.
+def ttl_seconds(ttl: Duration, what: str = "ttl") -> float:
+    """Convert a lease TTL to seconds. `what` names the argument in errors.
 
     Raises:
         UsageError: If it is not a duration, or too short or too long for a lease.
     """
-    number = seconds(ttl, "ttl")
+    number = seconds(ttl, what)
     if not 0 < number <= LONGEST_TTL:
-        raise UsageError(f"ttl must be greater than 0 and at most {LONGEST_TTL} seconds, got {ttl!r}")
+        raise UsageError(f"{what} must be greater than 0 and at most {LONGEST_TTL} seconds, got {ttl!r}")
     return number
 
 

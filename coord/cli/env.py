@@ -39,7 +39,7 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
     restarts it.
     """
     keys = KeyRanges(prefix)
-    with options.connect() as client, client.cache(keys.prefix) as cache:
+    with options.connect() as client, client.cache(keys.prefix, prefix=True) as cache:
         if restart:
             sys.exit(_run(command, prefix, cache))
         os.environ.update(_variables(prefix, cache))

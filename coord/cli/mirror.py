@@ -20,7 +20,7 @@ from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.options import Options
 from coord.cli.parsing import MAX_INT64, Command
-from coord.errors import Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
+from coord.errors import ClusterReset, Compacted, SpaceExceeded, TxnConflict, UsageError
 
 if TYPE_CHECKING:
     from coord import Client
@@ -79,8 +79,8 @@ def mirror(
             started = copy._backend.now()
             try:
                 work.run()
-            except (*TRANSIENT, TxnConflict, SpaceExceeded, HistoryLost) as error:
-                if isinstance(error, HistoryLost) and copy._backend.history_lost_at < started:
+            except (*TRANSIENT, TxnConflict, SpaceExceeded, ClusterReset) as error:
+                if isinstance(error, ClusterReset) and copy._backend.cluster_reset_at < started:
                     raise  # The source has lost data, and the destination may have the only copy.
                 output.problem(f"coord mirror: retrying: {output.error_message(error)}")
                 Mailbox().wait(RETRY_SECONDS)
@@ -134,11 +134,11 @@ class Mirror:
         self._revision = int(state.value) if state else max(0, self._first - 1)
         self._state_revision = state.mod_revision if state else 0
         if newest < self._revision:  # mirroring an empty cluster would delete what may be the last copy
-            raise HistoryLost(f"the source has lost data: it is at revision {newest}, and {self._revision} was copied")
+            raise ClusterReset(f"the source has lost data: it is at revision {newest}, and {self._revision} was copied")
         if not (state or self._revision) and self._copy.range(self._target, prefix=True, count_only=True).count:
             checkpoints = self._copy.range(b"coord/mirrors/", prefix=True).items
             if any(each.key.split(b"/", 3)[-1] == b"%s:%s" % (self._prefix, self._target) for each in checkpoints):
-                raise HistoryLost("the source has lost data or was restored: the copy is from another cluster ID")
+                raise ClusterReset("the source has lost data or was restored: the copy is from another cluster ID")
             where = f"keys below {as_text(self._target)!r}" if self._target else "keys"
             raise UsageError(f"the destination already has {where}; delete them or use another --dest-prefix")
 

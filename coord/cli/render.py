@@ -147,7 +147,7 @@ class Store:
         Raises:
             CoordError: If they cannot be read.
         """
-        cache: KeyCache = self._follow(prefix, lambda: self._client.cache(KeyRanges(prefix).prefix))
+        cache: KeyCache = self._follow(prefix, lambda: self._client.cache(KeyRanges(prefix).prefix, prefix=True))
         return fields(prefix, cache)
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:

@@ -25,7 +25,7 @@ def status(options: Options, cluster: bool) -> None:
     answers: list[tuple[str, ServerStatus | CoordError]] = []
     with options.connect() as client:
         asked = (
-            [url for member in client.members(linearizable=False) for url in member.client_urls]
+            [url for member in client.members(serializable=True) for url in member.client_urls]
             if cluster
             else client.endpoints
         )

@@ -13,7 +13,7 @@ from coord._core.backend import Backend, Watching, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import KeyValue, WatchEvent
-from coord.errors import CallTimeout, Compacted, CoordError, HistoryLost
+from coord.errors import CallTimeout, ClusterReset, Compacted, CoordError
 from coord.ops import Get
 from coord.recipes._base.retry import ATTEMPT_SECONDS
 
@@ -50,7 +50,7 @@ class Mirror(ABC, Generic[C]):
         self._watch: Watching | None = None
         self._read_at = -inf
         self._started = False
-        self._history_lost_at = backend.history_lost_at  # as of the last read
+        self._cluster_reset_at = backend.cluster_reset_at  # as of the last read
 
     @abstractmethod
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[C]:
@@ -72,9 +72,9 @@ class Mirror(ABC, Generic[C]):
         return self._backend.now() - self._read_at if silence is None else silence
 
     @property
-    def history_lost(self) -> bool:
+    def cluster_reset(self) -> bool:
         """Whether the store has lost data since the range was last read. It is still True during `replace`."""
-        return self._backend.history_lost_at != self._history_lost_at
+        return self._backend.cluster_reset_at != self._cluster_reset_at
 
     async def next(self, deadline: float | None) -> list[C]:
         """Wait for the next changes. The first call returns the existing entries, if any.
@@ -91,7 +91,7 @@ class Mirror(ABC, Generic[C]):
                 changes = await self._step(deadline)
             except TRANSIENT as error:
                 await self._pause(deadline, error)
-            except HistoryLost as error:
+            except ClusterReset as error:
                 logger.warning("reading %s again: %s", self._label, error)
                 self.close()
                 await self._pause(deadline, error)
@@ -101,7 +101,7 @@ class Mirror(ABC, Generic[C]):
                     return changes
 
     async def _step(self, deadline: float | None) -> list[C]:
-        if not self._since or self.history_lost:
+        if not self._since or self.cluster_reset:
             attempt = self._backend.now() + ATTEMPT_SECONDS
             return await self.read(attempt if deadline is None else min(attempt, deadline))
         watch = self._watch  # read once: another thread may call `close`
@@ -125,7 +125,7 @@ class Mirror(ABC, Generic[C]):
         self._since = found.header.revision + 1
         self._newest = found.newest
         changes = self.replace(found.items, found.header.revision)
-        self._history_lost_at = self._backend.history_lost_at
+        self._cluster_reset_at = self._backend.cluster_reset_at
         return changes
 
     async def _pause(self, deadline: float | None, error: CoordError) -> None:

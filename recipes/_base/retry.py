@@ -211,7 +211,7 @@ def grace_period_end(backend: Backend, ttl: float) -> float:
 
     The new store has no record of the previous owner, which may take one TTL to notice the loss.
     """
-    return backend.history_lost_at + ttl
+    return backend.cluster_reset_at + ttl
 
 
 async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Awaitable[T]], *, ttl: float = 0) -> T:

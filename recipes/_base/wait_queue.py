@@ -21,7 +21,7 @@ from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import Joined, KeyValue, TxnResult
 from coord._core.ops import Join
-from coord.errors import CallTimeout, ClosedError, ForkedError, HistoryLost, LeaseLost, LockTimeout
+from coord.errors import CallTimeout, ClosedError, ClusterReset, ForkedError, LeaseLost, LockTimeout
 from coord.ops import Get, Order, Target, Txn
 from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_of, writers_of
 from coord.recipes._base.retry import Retrier, timeout_error
@@ -258,15 +258,15 @@ async def with_session(
         LockTimeout: If the deadline passed while waiting for the lock `name`. Without a name, `CallTimeout` is raised
             instead.
         CallTimeout: If the server was unreachable.
-        HistoryLost, LeaseLost: If the cluster has lost its data, or the session was ended deliberately.
+        ClusterReset, LeaseLost: If the cluster has lost its data, or the session was ended deliberately.
     """
-    history_lost_at, deadline = backend.history_lost_at, options.retrier(backend).request_deadline
+    cluster_reset_at, deadline = backend.cluster_reset_at, options.retrier(backend).request_deadline
     while True:
         try:
             session = await backend.session(options.ttl, deadline=deadline)
             # A new store reports the old lease as expired, and only the response to the next grant reveals the loss.
-            if backend.history_lost_at != history_lost_at:
-                raise HistoryLost("the cluster was replaced or restored from a backup while this call was waiting")
+            if backend.cluster_reset_at != cluster_reset_at:
+                raise ClusterReset("the cluster was replaced or restored from a backup while this call was waiting")
             return await attempt(session)
         except PositionLost:
             continue

@@ -128,9 +128,9 @@ class Recipes(Checked):
     def semaphore(
         self: RecipeClient,
         name: str | bytes,
-        value: int = 1,
+        value: int,
         *,
-        permits: int = 1,
+        weight: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Permit], object] | None = None,
@@ -144,15 +144,7 @@ class Recipes(Checked):
         from coord.recipes._blocking.locks.semaphore import Semaphore
 
         return Semaphore(
-            self,
-            name,
-            value,
-            permits=permits,
-            ttl=ttl,
-            timeout=timeout,
-            on_lost=on_lost,
-            max_hold=max_hold,
-            label=label,
+            self, name, value, weight=weight, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
         )
 
     def locks(
@@ -255,7 +247,7 @@ class Recipes(Checked):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         max_attempts: int | None = None,
-        wait: bool = True,
+        on_conflict: Literal["skip", "wait", "raise"] = "wait",
         on_lost: Callable[[OnceGuard], object] | None = None,
     ) -> Once:
         """A job that runs once per cluster: ``@client.once("migrate-42")``.
@@ -264,25 +256,27 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.jobs.once import Once
 
-        return Once(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
+        return Once(
+            self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
+        )
 
     def unique(
         self: RecipeClient,
         name: str | bytes,
         *,
-        expiry: Duration | None = None,
+        period: Duration | None = None,
         on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[UniqueGuard], object] | None = None,
     ) -> Unique:
-        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", period="10m")``.
 
         See `coord.unique`.
         """
         from coord.recipes._blocking.jobs.unique import Unique
 
-        return Unique(self, name, expiry=expiry, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return Unique(self, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def every(
         self: RecipeClient,
@@ -407,7 +401,7 @@ class Recipes(Checked):
         panic_threshold: float = 0,
         tags: Mapping[str, str] | None = None,
         layout: Layout = "coord",
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> View:
         """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
@@ -424,7 +418,7 @@ class Recipes(Checked):
             panic_threshold=panic_threshold,
             tags=tags,
             layout=layout,
-            cache=cache,
+            cache_file=cache_file,
             timeout=timeout,
         )
 
@@ -474,7 +468,7 @@ class Recipes(Checked):
         defaults: Any = None,
         file: str | os.PathLike[str] | None = None,
         env_prefix: str | None = None,
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         keep: int = 100,
         author: str | None = None,
         id: str | None = None,
@@ -496,7 +490,7 @@ class Recipes(Checked):
             defaults=defaults,
             file=file,
             env_prefix=env_prefix,
-            cache=cache,
+            cache_file=cache_file,
             keep=keep,
             author=author,
             id=id,
@@ -506,8 +500,8 @@ class Recipes(Checked):
             timeout=timeout,
         )
 
-    def cache(self: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT) -> KeyCache:
-        """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
+    def cache(self: RecipeClient, key: str | bytes, *, prefix: bool = False, timeout: Timeout = DEFAULT) -> KeyCache:
+        """A live copy of a key or a prefix: ``with client.cache("app/", prefix=True) as cache: cache["app/x"]``.
 
         See `coord.cache`.
         """
@@ -539,7 +533,7 @@ class Recipes(Checked):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
-        ttl: Duration | None = None,
+        period: Duration | None = None,
     ) -> Counter:
         """An integer shared between processes: ``client.counter("stock").add()``.
 
@@ -547,7 +541,7 @@ class Recipes(Checked):
         """
         from coord.recipes._blocking.counter import Counter
 
-        return Counter(self, name, start=start, minimum=minimum, maximum=maximum, ttl=ttl)
+        return Counter(self, name, start=start, minimum=minimum, maximum=maximum, period=period)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
         """Generates cluster-wide unique IDs: ``client.sequence("orders").next()``.

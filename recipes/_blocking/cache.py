@@ -20,7 +20,7 @@ from coord.recipes.cache import CacheChange, CacheMirror
 
 
 class KeyCache(LiveView[CacheMirror, CacheChange]):
-    """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
+    """A live copy of a key or a prefix: ``with client.cache("app/", prefix=True) as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
     lookups send no requests. The cache always reflects one complete revision, never part of a transaction. `changes()`
@@ -29,8 +29,8 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     Provisional: it may change in a minor release.
 
     Args:
-        key: The key prefix, or a single key if ``prefix=False``.
-        prefix: False to cache only the key itself.
+        key: The key, or with ``prefix=True`` the key prefix.
+        prefix: Whether to cache all keys that start with `key`.
         timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
@@ -39,14 +39,14 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     with client.cache("settings/") as cache:
+        ...     with client.cache("settings/", prefix=True) as cache:
         ...         put = client.put("settings/level", "3")
         ...         (cache.get("settings/level", at_least=put.revision)).text
         '3'
     """
 
     def __init__(
-        self, client: RecipeClient, key: str | bytes, *, prefix: bool = True, timeout: Timeout = DEFAULT
+        self, client: RecipeClient, key: str | bytes, *, prefix: bool = False, timeout: Timeout = DEFAULT
     ) -> None:
         self._start, self._end = span(key, prefix=prefix)
         super().__init__(client, timeout, f"the cache of {as_text(to_bytes(key))!r}")
@@ -92,7 +92,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, ClusterReset.
         """
         if self.revision < at_least:
             self.wait_for(at_least, timeout=timeout)
@@ -104,7 +104,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, HistoryLost.
+            ClosedError, RequestRefused, ClusterReset.
         """
         deadline = client_deadline(self._client, timeout)
         with self._followed().waking(Mailbox()) as changed:

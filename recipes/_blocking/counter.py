@@ -24,11 +24,11 @@ class Counter(Named):
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
-        ttl: If given, the counter restarts from `start` this long after its first update, and its keys are deleted
-            some time later. Further updates do not extend the period.
+        period: If given, the counter restarts from `start` this long after its first update, and its keys are
+            deleted some time later. Further updates do not extend the period.
 
     Raises:
-        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `ttl` is invalid.
+        UsageError: If the name is empty, a number is not an int, `start` is out of bounds, or `period` is invalid.
 
     Example:
         >>> import coord
@@ -48,7 +48,7 @@ class Counter(Named):
         start: int = 0,
         minimum: int | None = None,
         maximum: int | None = None,
-        ttl: Duration | None = None,
+        period: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
         bounds = Bounds(
@@ -56,7 +56,10 @@ class Counter(Named):
             None if maximum is None else check_int(maximum, "maximum"),
         )
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        key, options = self._key, CounterOptions(start, bounds, None if ttl is None else ttl_seconds(ttl))
+        key, options = (
+            self._key,
+            CounterOptions(start, bounds, None if period is None else ttl_seconds(period, "period")),
+        )
         self._stored = PerBackend(client, lambda backend: StoredCounter(backend, key, options, time.time))
 
     def get(self, *, timeout: Timeout = DEFAULT) -> int:

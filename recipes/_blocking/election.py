@@ -19,7 +19,7 @@ from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord._core.subtasks import call_in_subtask, ended_itself
-from coord.errors import ClosedError, HistoryLost, LeadershipLost, NotOwner, UsageError
+from coord.errors import ClosedError, ClusterReset, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
@@ -176,7 +176,7 @@ class Election(Contended[Leadership]):
             CallTimeout: If the transfer did not complete in time. The leader is unchanged.
             OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
             LeadershipLost: If leadership had already been lost.
-            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
         """
         self._leadership().transfer(to, timeout=timeout)
 
@@ -206,7 +206,7 @@ class Election(Contended[Leadership]):
         """Return all candidates, leader first.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         contenders = run_blocking(self._queue(self._client._backend).contenders(client_deadline(self._client, timeout)))
         return parse_candidates(self._key, contenders)
@@ -215,7 +215,7 @@ class Election(Contended[Leadership]):
         """Return the current leader, or None if there is none.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         return next(map(as_leader, self.candidates(timeout=timeout)), None)
 
@@ -244,7 +244,7 @@ class Election(Contended[Leadership]):
 
         The first report is yielded immediately, and further reports when the role changes and after each interval.
         Stopping the iteration resigns leadership or leaves the queue. The campaign survives server failures; after
-        `HistoryLost`, this process remains a follower for at least one TTL.
+        `ClusterReset`, this process remains a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -361,7 +361,7 @@ class Election(Contended[Leadership]):
                             lost = leader.ended.is_set()
                     if not lost and run_blocking(leader._release()):
                         return result
-            except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
+            except ClusterReset as error:  # One of the function's requests can reveal the loss before `lost` is set.
                 logger.warning("%r was interrupted and will resume: %s", self, error)
             except BaseException as error:
                 if isinstance(error, SystemExit) or not ended_itself(error):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import time
+from typing import Literal
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds
@@ -57,8 +58,8 @@ class RateLimit(Named):
         self._rate = speed
         self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
-    def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
-        """Consume `n` tokens, waiting until they are available.
+    def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> Literal[True]:
+        """Consume `n` tokens, waiting until they are available, and return True.
 
         Waiting callers take turns, but a new caller that finds enough tokens does not wait for them. By default there
         is no timeout; a timeout of 0 does not wait. A caller that gives up while it waits consumes no tokens.
@@ -71,6 +72,7 @@ class RateLimit(Named):
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
         run_blocking(self._bucket().acquire(self._check_tokens(n), options))
+        return True
 
     def try_acquire(self, n: int = 1) -> bool:
         """Consume `n` tokens if they are available now, and return whether they were consumed.

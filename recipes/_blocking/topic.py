@@ -13,7 +13,7 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import ClosedError, HistoryLost, UsageError, WaitTimeout
+from coord.errors import ClosedError, ClusterReset, UsageError, WaitTimeout
 from coord.recipes._base.client import client_deadline
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes.topic import Publisher, Reader, TopicMessage
@@ -38,7 +38,7 @@ class Subscription(Reader, Checked):
         Raises:
             WaitTimeout: If no message arrives in time.
             MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
-            HistoryLost: If the cluster was replaced or restored. The next call starts with the messages that it has
+            ClusterReset: If the cluster was replaced or restored. The next call starts with the messages that it has
                 retained.
             CallTimeout: If the server is unreachable.
             UsageError, ClosedError: If the subscription is not open.
@@ -120,7 +120,7 @@ class Topic(Publisher):
         """
         try:
             return run_blocking(self._publish(to_bytes(value), self._retrier(timeout)))
-        except HistoryLost:
+        except ClusterReset:
             self._known_revision = 0  # the revisions of another cluster may be smaller
             raise
 

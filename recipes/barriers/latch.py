@@ -7,7 +7,7 @@ also writes ``coord/latches/<name>/done``, which is the only key that waiters wa
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, Literal
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -74,6 +74,7 @@ class AsyncLatch(Named):
         ...     await latch.wait()
         1
         0
+        True
     """
 
     _what = "latch"
@@ -96,8 +97,8 @@ class AsyncLatch(Named):
         """
         return await run_async(self._stored.count_down(check_int(n, "n", minimum=1), self._deadline(timeout)))
 
-    async def wait(self, timeout: Duration | None = None) -> None:
-        """Wait until the count is 0.
+    async def wait(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the count is 0, and return True.
 
         Raises:
             WaitTimeout: If the count is still positive after `timeout`.
@@ -105,6 +106,7 @@ class AsyncLatch(Named):
             CallTimeout: If the server is unreachable.
         """
         await run_async(wait_on(self, timeout, self._stored.wait_for_zero))
+        return True
 
     async def count(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current count.

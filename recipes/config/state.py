@@ -107,13 +107,13 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
     @property
     def has_read(self) -> bool:
         """False before the first read, and from a data loss until the next one."""
-        return bool(self.snapshot.stored_revision) and not self.history_lost
+        return bool(self.snapshot.stored_revision) and not self.cluster_reset
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[ConfigChange[T]]:
         """Replace the whole state with the keys at `revision`, and return the changes."""
         found, before = {item.key: item for item in items}, self.snapshot
         if self._keys.field_texts(found.values()):
-            return self._update_state(found, revision, {} if self.history_lost else before.kept)
+            return self._update_state(found, revision, {} if self.cluster_reset else before.kept)
         return self._keep(before.texts, found, revision)
 
     def _keep(self, texts: Texts, items: Mapping[bytes, KeyValue], revision: int) -> list[ConfigChange[T]]:

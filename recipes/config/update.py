@@ -179,7 +179,7 @@ async def read_snapshot(keys: KeyRanges, retrier: Retrier) -> Snapshot:
     """Read the stored configuration.
 
     Raises:
-        CallTimeout, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, RequestRefused, ClusterReset, ClosedError.
     """
     found = await retrier.txn(Txn(then=_read_operations(keys)))
     return _snapshot(keys, found.range(0), found.range(1))
@@ -218,7 +218,7 @@ class Update:
         Raises:
             CallTimeout: If the deadline passed. Nothing was changed.
             OutcomeUnknown: If the change may have been applied.
-            RequestRefused, HistoryLost, ClosedError, and any exception from `transform`.
+            RequestRefused, ClusterReset, ClosedError, and any exception from `transform`.
         """
         try:
             return await self._apply(transform)

@@ -309,7 +309,7 @@ class JobRunner(Generic[G]):
         """Wait to become the leader.
 
         Raises:
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
+            LeaseLost, ClusterReset, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
         """
         queue = WaitQueue(self._backend, election_rules(self._keys.queue))
         return await queue.take(by, AcquireOptions(self._options.ttl, None), self._make_guard)
@@ -319,7 +319,7 @@ class JobRunner(Generic[G]):
 
         Raises:
             LeaseLost: If leadership was lost.
-            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
         """
         retrier = Retrier(self._backend, None, guard._session)
         since = await self._store_schedule(guard, retrier)
@@ -530,7 +530,7 @@ class AsyncEvery(Named):
         """Return the most recent runs, newest first.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         request = Txn(then=EveryKeys(self._key).read_runs(limit))
         seen = await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
@@ -540,7 +540,7 @@ class AsyncEvery(Named):
         """Delete all stored runs. Use this if clock skew has caused a run to be recorded far in the future.
 
         Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
         await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))

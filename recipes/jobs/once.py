@@ -15,7 +15,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, ParamSpec, TypeVar
 
 from coord._core.backend import Backend
 from coord._core.callables import async_call, async_check_callback, async_check_function
@@ -35,7 +35,7 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership, PositionLost, WaitQueue, check_position, election_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.runs import JobRun, RunOutcome, new_run, parse_run
-from coord.recipes.jobs.skipping import enter_or_skip
+from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
 
 logger = logging.getLogger("coord.once")
 P = ParamSpec("P")
@@ -188,9 +188,10 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
-            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
-            the job.
+        on_conflict: What to do if another process is running the job. "wait" waits for its result. "raise" immediately
+            raises `AlreadyRunning`. "skip" returns None after verifying that the other process is alive, which takes up
+            to about half its `ttl`; if that process has died, this call runs the job. A ``with`` block cannot be
+            skipped, so it raises `AlreadyRunning` instead.
         on_lost: As for `lock`.
 
     Raises:
@@ -216,19 +217,19 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         max_attempts: int | None = None,
-        wait: bool = True,
+        on_conflict: Literal["skip", "wait", "raise"] = "wait",
         on_lost: Callable[[AsyncOnceGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._max_attempts = None if max_attempts is None else check_int(max_attempts, "max_attempts", minimum=1)
-        self._wait = wait
+        self._on_conflict = check_on_conflict(on_conflict)
 
     async def begin(self) -> AsyncOnceGuard:
         """Start a run and return its guard, to be used as a context manager.
 
         Raises:
             AlreadyDone: If the job has already succeeded. The exception's `result` holds the job's result.
-            AlreadyRunning: If `wait` is False and another process is running the job.
+            AlreadyRunning: If `on_conflict` is not "wait" and another process is running the job.
             OnceFailed: If all attempts have failed.
             LockTimeout: If another process was still running the job when the timeout expired.
             RequestError: If a request fails.
@@ -238,10 +239,11 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
     async def run(self, function: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
-        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped because `wait`
-        is False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
+        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped. The name of
+        the job may refer to the function's arguments: ``once("sync-{user}")``.
 
         Raises:
+            AlreadyRunning: If `on_conflict` is "raise" and another process is running the job.
             OnceFailed, LockTimeout, RequestError: As for `begin`.
             LockLost: If ownership was lost during the run. The job is not recorded as done.
             OutcomeUnknown: If the function returned, but its completion may not have been recorded.
@@ -254,6 +256,8 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         except AlreadyDone as done:
             return done.result
         except AlreadyRunning:
+            if self._on_conflict != "skip":
+                raise
             return None
         async with guard:
             guard.result = await async_call(function, *args, **kwargs)
@@ -297,10 +301,9 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
     async def _acquire(self, timeout: Timeout, caller: object = None) -> AsyncOnceGuard:
         job, by = self._job(), describe_caller(self._client)
         backend, enter = self._client._backend, functools.partial(job.enter, by)
-        if self._wait:
-            guard, run = await run_async(enter(acquire_options(backend, self._ttl, timeout)))
-        else:
-            guard, run = await run_async(enter_or_skip(backend, self._key, job.line, self._ttl, enter))
+        guard, run = await run_async(
+            enter_unless_running(backend, self._key, job.line, self._ttl, timeout, self._on_conflict, enter)
+        )
         guard._job, guard._run = job, run
         return guard
 

@@ -331,7 +331,7 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
     """Start a part at the current revision, and delete a batch of expired parts.
 
     Raises:
-        CallTimeout, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, RequestRefused, ClusterReset, ClosedError.
     """
     retrier = Retrier(client._backend, client_deadline(client, timeout))
     get_oldest = Get(*all_of(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
@@ -387,7 +387,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
                 background until it is closed.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         await self._finish(PartState.FINISHED, "", timeout)
 
@@ -395,7 +395,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         """Mark the part as FAILED. Has no effect if it has already ended.
 
         Raises:
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError: See `finish`.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError: See `finish`.
         """
         await self._finish(PartState.FAILED, error, timeout)
 
@@ -473,7 +473,7 @@ class AsyncProgress(Checked):
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         part = new_part(self._keys.job, self._part, self._total)
         part = await run_async(prepare_part(self._client, part, time.time(), self._timeout))

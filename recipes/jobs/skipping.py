@@ -13,9 +13,10 @@ from functools import partial
 from typing import Final, TypeVar
 
 from coord._core.backend import Backend, WatchTarget
+from coord._core.durations import Timeout
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseInfo
-from coord.errors import AlreadyRunning, CallTimeout, Compacted, LockTimeout
+from coord.errors import AlreadyRunning, CallTimeout, Compacted, LockTimeout, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.retry import Retrier
@@ -30,21 +31,31 @@ STALL_SECONDS: Final = 1.0
 """A server that was suspended for longer than this extends all leases, which looks like a renewal."""
 
 
-def already_running(name: bytes) -> AlreadyRunning:
-    """Return the error for a job that another caller is running."""
-    return AlreadyRunning(f"the job {as_text(name)!r} is already running", name=as_text(name))
+def check_on_conflict(on_conflict: str) -> str:
+    """Return the argument of `once` and `unique`, or raise `UsageError` if it is invalid."""
+    if on_conflict not in ("skip", "wait", "raise"):
+        raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', got {on_conflict!r}")
+    return on_conflict
 
 
-async def enter_or_skip(
-    backend: Backend, name: bytes, queue: bytes, ttl: float, enter: Callable[[AcquireOptions], Awaitable[G]]
+async def enter_unless_running(
+    backend: Backend,
+    name: bytes,
+    queue: bytes,
+    ttl: float,
+    timeout: Timeout,
+    on_conflict: str,
+    enter: Callable[[AcquireOptions], Awaitable[G]],
 ) -> G:
-    """Call `enter` without waiting, until it succeeds. Raise `AlreadyRunning` if the holder is alive."""
+    """Call `enter`. If another process holds the key, wait for it or raise `AlreadyRunning`, as `on_conflict` says."""
+    if on_conflict == "wait":
+        return await enter(acquire_options(backend, ttl, timeout))
     while True:
         try:
             return await enter(acquire_options(backend, ttl, 0))
         except LockTimeout:
-            if await confirm_holder(backend, queue, ttl):
-                raise already_running(name) from None
+            if on_conflict == "raise" or await confirm_holder(backend, queue, ttl):
+                raise AlreadyRunning(f"the job {as_text(name)!r} is already running", name=as_text(name)) from None
 
 
 async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
@@ -62,7 +73,7 @@ async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
 
     Raises:
         CallTimeout: If the server did not respond within the client's timeout.
-        RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+        RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
     """
     first = Get(queue + b"/", prefix_end(queue + b"/"), limit=1, order=Order.ASCEND, target=Target.CREATE)
     before = await _retrier(backend).read(first)

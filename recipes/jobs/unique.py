@@ -15,11 +15,11 @@ from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 from coord._core.backend import Backend, WatchTarget
 from coord._core.callables import async_call, async_check_callback, async_check_function
 from coord._core.coroutines import run_async
-from coord._core.durations import NO_WAIT, Duration, Timeout, seconds
+from coord._core.durations import NO_WAIT, Duration, Timeout, ttl_seconds
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import as_text
-from coord._core.model import DEFAULT, LONGEST_TTL
-from coord.errors import AlreadyDone, AlreadyRunning, LeaseLost, LeaseNotFound, LockTimeout, SpaceExceeded, UsageError
+from coord._core.model import DEFAULT
+from coord.errors import AlreadyDone, AlreadyRunning, LeaseLost, LeaseNotFound, SpaceExceeded
 from coord.ops import Get, Put, Txn
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import AsyncGuarded, take_and_prepare
@@ -28,8 +28,8 @@ from coord.recipes._base.keys import own_range
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership, WaitQueue, check_position, lock_rules
-from coord.recipes._base.waiting import AcquireOptions, acquire_options
-from coord.recipes.jobs.skipping import already_running, enter_or_skip
+from coord.recipes._base.waiting import AcquireOptions
+from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -110,14 +110,14 @@ class AsyncUniqueGuard(UniqueGuardBase, AsyncGuard):
 
 
 class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
-    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", period="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
     arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+        period: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
             from overlapping.
         on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
             "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
@@ -136,7 +136,7 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         >>> async def sync():
         ...     return "synchronized"
         >>> async with coord.aio.connect("memory://") as client:
-        ...     [await client.unique("sync", expiry="10m").run(sync) for _ in range(2)]
+        ...     [await client.unique("sync", period="10m").run(sync) for _ in range(2)]
         ['synchronized', None]
     """
 
@@ -147,19 +147,15 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         client: RecipeClient,
         name: str | bytes,
         *,
-        expiry: Duration | None = None,
+        period: Duration | None = None,
         on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncUniqueGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._expiry = 0.0 if expiry is None else seconds(expiry, "expiry")
-        if expiry is not None and not 0 < self._expiry <= LONGEST_TTL:
-            raise UsageError(f"expiry must be greater than 0 and at most {LONGEST_TTL} seconds, got {expiry!r}")
-        if on_conflict not in ("skip", "wait", "raise"):
-            raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', got {on_conflict!r}")
-        self._on_conflict = on_conflict
+        self._period = 0.0 if period is None else ttl_seconds(period, "period")
+        self._on_conflict = check_on_conflict(on_conflict)
 
     async def run(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run the function and return its result, or None if the call was skipped.
@@ -202,14 +198,8 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         make_guard = functools.partial(AsyncUniqueGuard, backend, self.name, on_lost=self._on_lost)
         runs = UniqueRuns(backend, self._key, make_guard)
         enter = functools.partial(runs.enter, by)
-        if self._on_conflict == "skip":
-            guard = await run_async(enter_or_skip(backend, self._key, runs.line, self._ttl, enter))
-        elif self._on_conflict == "wait":
-            guard = await run_async(enter(acquire_options(backend, self._ttl, timeout)))
-        else:
-            try:
-                guard = await run_async(enter(acquire_options(backend, self._ttl, 0)))
-            except LockTimeout:
-                raise already_running(self._key) from None
-        guard._runs, guard._by, guard._period_end = runs, by, backend.now() + self._expiry
+        guard = await run_async(
+            enter_unless_running(backend, self._key, runs.line, self._ttl, timeout, self._on_conflict, enter)
+        )
+        guard._runs, guard._by, guard._period_end = runs, by, backend.now() + self._period
         return guard

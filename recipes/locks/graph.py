@@ -198,7 +198,7 @@ async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | No
     """Read all locks below `prefix` at one revision.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     name = to_bytes(prefix)
     ranges = [span(own_range(recipe, name) if recipe else name, prefix=True) for recipe in _KINDS]
@@ -266,7 +266,9 @@ async def async_lock_graph(client: RecipeClient, prefix: str | bytes = "", *, ti
 
     This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
 
+    Provisional: it may change in a minor release.
+
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     return await run_async(read_graph(client._backend, prefix, call_deadline(client._backend, timeout)))

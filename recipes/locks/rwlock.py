@@ -114,6 +114,6 @@ class AsyncRWLock(Checked):
         """Return all readers and writers in queue order.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return await self._read.contenders(timeout=timeout)

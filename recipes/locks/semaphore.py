@@ -85,7 +85,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     Args:
         name: The name of the semaphore.
         value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
-        permits: How many permits each acquisition takes.
+        weight: How many permits each acquisition takes.
         ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
@@ -93,7 +93,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         label: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, `value` or a duration is invalid, or `permits` exceeds `value`.
+        UsageError: If the name is empty, `value` or a duration is invalid, or `weight` exceeds `value`.
 
     Example:
         >>> import coord
@@ -111,9 +111,9 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         self,
         client: RecipeClient,
         name: str | bytes,
-        value: int = 1,
+        value: int,
         *,
-        permits: int = 1,
+        weight: int = 1,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
@@ -123,7 +123,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
         self.value = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         """The limit on the permits in use, as configured on this object."""
-        self._demand = Demand(value, check_int(permits, "permits", minimum=1, maximum=value))
+        self._demand = Demand(value, check_int(weight, "weight", minimum=1, maximum=value))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"

@@ -146,7 +146,7 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
 @given(value=MAPS, other=JSON, suffix=st.sampled_from(["yaml", "json", "toml"]))
 def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, client, tmp_path, value, other, suffix):
     config, file = client.config("/app/"), tmp_path / f"app.{suffix}"
-    written = config.update(value=value, other=other)
+    written = config.update({"value": value, "other": other})
     file.write_text(cli("config", "export", "/app/", "--format", suffix)[1], encoding="utf-8")
     for undo in (("rollback", "/app/", str(written.revision)), ("apply", "/app/", str(file), "--prune")):
         assert cli("config", "set", "/app/", "value/a=edited")[0] == 0

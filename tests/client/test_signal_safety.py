@@ -31,7 +31,7 @@ from coord._core import fork, waiting
 from coord._core.backend import Backend
 from coord._core.clock import now
 from coord._wire import methods
-from coord.errors import ClosedError, HistoryLost, Unavailable
+from coord.errors import ClosedError, ClusterReset, Unavailable
 from tests.client.answering import Answering
 from tests.client.interrupts import HANG_SECONDS, everywhere
 from tests.client.leases.keeper_driver import Commit, ManualDriver, Renew
@@ -76,14 +76,14 @@ def test_a_loss_during_its_own_report_is_reported_once() -> None:
         known = History()
         answer(known, known.mark, 5)
         sent = known.mark
-        reported: list[HistoryLost] = []
-        raised: list[HistoryLost] = []
+        reported: list[ClusterReset] = []
+        raised: list[ClusterReset] = []
         known.on_lost(reported.append)
 
-        def another(known: History = known, sent: Mark = sent, raised: list[HistoryLost] = raised) -> None:
+        def another(known: History = known, sent: Mark = sent, raised: list[ClusterReset] = raised) -> None:
             try:
                 answer(known, sent, 3, cluster=2)
-            except HistoryLost as error:
+            except ClusterReset as error:
                 raised.append(error)
 
         interrupt.during(another, another)

@@ -10,7 +10,7 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> None:
-    with client.cache("app/", timeout=PATIENCE) as cache:
+    with client.cache("app/", prefix=True, timeout=PATIENCE) as cache:
         changes = cache.changes()
         last = 0
         for number in range(20):
@@ -32,7 +32,10 @@ def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> No
 
 def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
-    with coord.connect(server.endpoint, timeout=PATIENCE) as client, client.cache("app/", timeout=PATIENCE) as cache:
+    with (
+        coord.connect(server.endpoint, timeout=PATIENCE) as client,
+        client.cache("app/", prefix=True, timeout=PATIENCE) as cache,
+    ):
         client.put("app/a", "1")
         server.kill()
         server.start()
@@ -45,7 +48,7 @@ def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProce
 
 def test_a_closed_cache_ends_its_iterations(client: coord.Client) -> None:
     client.put("app/a", "1")
-    cache = client.cache("app/a", prefix=False, timeout=PATIENCE)
+    cache = client.cache("app/a", timeout=PATIENCE)
     with cache:
         changes = cache.changes()
         assert next(changes).key == b"app/a"

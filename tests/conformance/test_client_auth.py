@@ -76,7 +76,7 @@ def test_a_configuration_needs_no_access_to_reports(guarded: ServerProcess, capl
         reader.config("r/app/") as config,
     ):
         until(lambda: caplog.text.count("is not published") == 2, "publishing has been refused")
-        root.config("r/app/").update(level="debug")
+        root.config("r/app/").update({"level": "debug"})
         until(lambda: config.current == {"level": "debug"}, "the change has arrived")
         assert (config.error, reader._backend.keeper.live(10)) == (None, None)
         assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")

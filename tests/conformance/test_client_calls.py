@@ -221,7 +221,7 @@ def test_status_and_members(f: AnyClient, server: ServerProcess) -> None:
     (member,) = f.do(f.client.members())
     assert member.id == status.leader
     assert member.client_urls == (server.endpoint,)
-    assert f.do(f.client.members(linearizable=False)) == (member,)
+    assert f.do(f.client.members(serializable=True)) == (member,)
     assert str(f.do(f.client.leader())) == server.target
 
 

@@ -18,7 +18,7 @@ from coord._client.client import AsyncClient
 from coord._client.connection import retry
 from coord._core.clock import now
 from coord._core.model import KeyValue, LeaseState
-from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, OutcomeUnknown, Unavailable, UsageError
+from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, OutcomeUnknown, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import Port, ServerProcess
@@ -199,7 +199,7 @@ def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, kind
     with any_client(kind, f"{own_server.endpoint},{server.endpoint}") as f:
         f.client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
         f.do(f.client.get("a"))
-        with frozen(own_server), pytest.raises(HistoryLost):
+        with frozen(own_server), pytest.raises(ClusterReset):
             f.do(f.client.get("a", timeout=4))
 
 
@@ -210,7 +210,7 @@ def test_replaced_cluster_is_noticed_once(server_kind: str, kind: str) -> None:
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
-        with pytest.raises(HistoryLost) as caught:
+        with pytest.raises(ClusterReset) as caught:
             f.do(f.client.get("a"))
         assert caught.value.seen_revision == 4
         assert f.do(f.client.get("a")) is None
@@ -232,7 +232,7 @@ def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> 
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
-        with pytest.raises(HistoryLost):
+        with pytest.raises(ClusterReset):
             f.do(f.client.get("a"))
         session = f.do(f.client.session(30))
         watch = watched()

@@ -47,13 +47,13 @@ def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
         ):
             changes = mine.changes()
             assert (await anext(changes)).old is None
-            made = await mine.update(level=5, name="x")
+            made = await mine.update({"level": 5, "name": "x"})
             assert mine.current == Model(level=5, name="x")
             assert (await anext(changes)).new == made.new
             await asyncio.gather(*(mine.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
             assert mine.current.level == 10
             with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
-                await mine.update(level=100)
+                await mine.update({"level": 100})
             await mine.rollback(made.revision)
             assert (await mine.diff(made.revision), len(await mine.history())) == ((), 7)
             await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
@@ -93,29 +93,29 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
     server = fresh_server()
     cache = tmp_path / "app.json"
     with coord.connect(server.endpoint, timeout=PATIENCE) as client, coord.connect(server.endpoint) as other:
-        with client.config("/app/", Settings, cache=cache) as config:
-            first = config.update(level=1)
+        with client.config("/app/", Settings, cache_file=cache) as config:
+            first = config.update({"level": 1})
             server.restart()
             assert config.current == Settings(1)
-            assert config.update(level=2).new == Settings(2)
+            assert config.update({"level": 2}).new == Settings(2)
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "2"}, "it is saved")
             server.stop()
             server.start()
             newest = other.put("elsewhere", "x").revision
             other.compact(newest)
-            other.config("/app/", Settings).update(level=3)
+            other.config("/app/", Settings).update({"level": 3})
             until(lambda: config.current == Settings(3), "it is read anew")
             assert config.rollback(first.revision).new == Settings(1), "the history outlives a compaction"
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "1"}, "it is saved")
         server.stop()
     with coord.connect(server.endpoint, timeout=1.0) as client:
-        with client.config("/app/", Settings, cache=cache) as config:
+        with client.config("/app/", Settings, cache_file=cache) as config:
             assert (config.current, config.stale) == (Settings(1), True)
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
-                config.update(level=4)
+                config.update({"level": 4})
             server.start()
             until(lambda: not config.stale, "a server has answered")
-            assert config.update(level=5, timeout=PATIENCE).new == Settings(5)
+            assert config.update({"level": 5}, timeout=PATIENCE).new == Settings(5)
         with pytest.raises(coord.ClosedError):
             _ = config.current
 
@@ -127,7 +127,7 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         client.config("/app/", Settings) as config,
         client.discover("s") as view,
     ):
-        config.update(level=1, twin=2)
+        config.update({"level": 1, "twin": 2})
         client.put("coord/services/s/a", '{"address": "a:1", "ttl": 3600}')
         view.pick(timeout=PATIENCE)
         server.stop()

@@ -31,9 +31,9 @@ def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
 
 def test_a_revoked_lease_is_replaced(client: coord.Client) -> None:
     client.put("key", ttl="1h")
-    client.counter("logins", ttl="1d").add()
+    client.counter("logins", period="1d").add()
     for item in list(client.scan("")):
         if b"!receipts" not in item.key:
             client.lease.revoke(item.lease)
     client.put("key", ttl="1h")
-    assert client.counter("other", ttl="1d").add() == 1
+    assert client.counter("other", period="1d").add() == 1

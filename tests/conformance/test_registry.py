@@ -84,7 +84,7 @@ def test_registrations_survive_the_loss_of_all_data(
         def back() -> bool:
             try:
                 return addresses(client.instances("orders")) == ["a:1"]
-            except coord.errors.HistoryLost:
+            except coord.errors.ClusterReset:
                 return False  # reported only once
 
         until(back, "it is registered again")

@@ -34,7 +34,7 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
             client.register("orders", "a:1", ttl=TTL),
             client.discover("orders") as view,
             client.config("settings/") as config,
-            client.cache("rates/") as cache,
+            client.cache("rates/", prefix=True) as cache,
         ):
             seen = (view, config, cache)
             assert not any(each.stale for each in seen)

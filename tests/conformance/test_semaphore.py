@@ -37,9 +37,9 @@ def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client)
 
 def test_one_release_admits_several_waiters(client: coord.Client, other: coord.Client) -> None:
     for limit in (3, 30):  # waiters watch single keys, or the whole queue
-        held = client.semaphore("pool", limit, permits=limit).acquire()
+        held = client.semaphore("pool", limit, weight=limit).acquire()
         waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]
-        until(lambda: len(client.semaphore("pool").contenders()) == 4, "all are waiting")
+        until(lambda: len(client.semaphore("pool", 1).contenders()) == 4, "all are waiting")
         held.release()
         for permit in [each() for each in waiting]:
             permit.release()

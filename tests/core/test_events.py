@@ -18,7 +18,7 @@ from tests.support.waiting import until
 def seen() -> Iterator[list[AnyEvent]]:
     """All events of the test, without the lease renewals of other tests' clients."""
     found: list[AnyEvent] = []
-    remove = coord.add_listener(found.append)
+    remove = coord.events.add_listener(found.append)
     yield found
     remove()
 
@@ -160,7 +160,7 @@ def test_a_listener_that_fails_disturbs_nothing(client, seen, caplog):
     def fail(_event: AnyEvent) -> None:
         raise ZeroDivisionError
 
-    remove = coord.add_listener(fail)
+    remove = coord.events.add_listener(fail)
     try:
         client.put("k", "v")
     finally:
@@ -172,7 +172,7 @@ def test_a_listener_that_fails_disturbs_nothing(client, seen, caplog):
 def test_a_listener_is_removed_once():
     before = list(events.listeners)
     found: list[AnyEvent] = []
-    first, second = coord.add_listener(found.append), coord.add_listener(found.append)
+    first, second = coord.events.add_listener(found.append), coord.events.add_listener(found.append)
     first()
     first()
     assert len(events.listeners) == len(before) + 1
@@ -182,7 +182,7 @@ def test_a_listener_is_removed_once():
 
 def test_a_removed_listener_is_reported_nothing(client):
     found: list[AnyEvent] = []
-    remove = coord.add_listener(found.append)
+    remove = coord.events.add_listener(found.append)
     with client.lock("a"):
         remove()
     assert ownership(found) == [("acquired", "lock", "a")]
@@ -191,7 +191,7 @@ def test_a_removed_listener_is_reported_nothing(client):
 def test_a_listener_learns_no_end_without_the_beginning(client):
     held = client.lock("a").acquire()
     late: list[AnyEvent] = []
-    remove = coord.add_listener(late.append)
+    remove = coord.events.add_listener(late.append)
     held.release()
     remove()
     assert ownership(late) == []

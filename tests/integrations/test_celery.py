@@ -9,7 +9,7 @@ from celery import Celery
 from celery.schedules import crontab
 
 import coord
-from coord.errors import HistoryLost, SpaceExceeded
+from coord.errors import ClusterReset, SpaceExceeded
 from coord.integrations.celery import Scheduler
 from tests.support.waiting import until
 
@@ -56,7 +56,7 @@ def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_clie
     assert lead("old", "new").get_schedule()["new"].last_run_at == last_run
 
 
-@pytest.mark.parametrize("error", [HistoryLost, SpaceExceeded])
+@pytest.mark.parametrize("error", [ClusterReset, SpaceExceeded])
 @pytest.mark.parametrize("request_name", ["claim", "txn"])  # while it campaigns, and while it takes over
 def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
     app = Celery("shop", broker="memory://", set_as_current=False)

@@ -101,7 +101,7 @@ def test_endpoints_get_the_current_configuration():
     @app.put("/{level}")
     async def change(level: str) -> None:
         async with coord.aio.config("/orders/", Settings) as config:
-            await config.update(level=level)
+            await config.update({"level": level})
 
     @app.get("/")
     async def read(current: Annotated[Settings, Depends(settings)]) -> str:

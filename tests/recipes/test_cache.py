@@ -37,7 +37,7 @@ def test_lookups_send_no_request() -> None:
     sandbox.server.put(b"app/b", b"2")
     sandbox.server.put(b"app/a", b"1")
     sandbox.server.put(b"apq", b"?")
-    with KeyCache(client, "app/") as cache:
+    with KeyCache(client, "app/", prefix=True) as cache:
         client.requests.clear()
         assert cache["app/a"].value == b"1"
         assert (list(cache), len(cache), "app/b" in cache, b"apq" in cache, 7 in cache) == (
@@ -61,7 +61,7 @@ def test_one_key() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"app", b"1")
     sandbox.server.put(b"app/x", b"1")
-    with KeyCache(client, "app", prefix=False) as cache:
+    with KeyCache(client, "app") as cache:
         assert list(cache) == [b"app"]
         sandbox.server.put(b"app", b"2")
         assert [change.after and change.after.value for change in catch_up(cache)] == [b"2"]
@@ -72,7 +72,7 @@ def test_changes_begin_with_the_existing_keys() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"app/a", b"1")
-    with KeyCache(client, "app/") as cache:
+    with KeyCache(client, "app/", prefix=True) as cache:
         changes = cache.changes()
         assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
         before = cache["app/a"]
@@ -84,7 +84,7 @@ def test_changes_begin_with_the_existing_keys() -> None:
 def test_waiting_for_own_writes() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
-    with KeyCache(client, "app/") as cache:
+    with KeyCache(client, "app/", prefix=True) as cache:
         sandbox.server.put(b"elsewhere", b"1")
         client.requests.clear()
         assert cache.wait_for(2).revision == 2
@@ -108,7 +108,7 @@ def test_waiting_for_own_writes() -> None:
 def test_events_before_a_confirmed_revision_are_ignored() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
-    with KeyCache(client, "app/") as cache:
+    with KeyCache(client, "app/", prefix=True) as cache:
         sandbox.server.put(b"app/a", b"1")
         revision = delete(sandbox, b"app/a")
         assert cache.wait_for(revision).revision == revision
@@ -119,7 +119,7 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
 def test_age() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
-    with KeyCache(client, "app/") as cache:
+    with KeyCache(client, "app/", prefix=True) as cache:
         assert (cache.age, cache.stale) == (0, False)
         sandbox.clock.move_to(sandbox.clock.now() + 21)
         assert (cache.age, cache.stale) == (21, True), "the watch has not been confirmed"
@@ -128,10 +128,10 @@ def test_age() -> None:
 def test_invalid_arguments() -> None:
     client = Client(Sandbox(), 1)
     with pytest.raises(UsageError):
-        KeyCache(client, "", prefix=False)
+        KeyCache(client, "")
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
-        KeyCache(client, "app/").revision  # noqa: B018  # looking is what fails
-    with KeyCache(client, "") as everything:
+        KeyCache(client, "app/", prefix=True).revision  # noqa: B018  # looking is what fails
+    with KeyCache(client, "", prefix=True) as everything:
         client.sandbox.server.put(b"anything", b"")
         catch_up(everything)
         assert list(everything) == [b"anything"]

@@ -121,14 +121,14 @@ def test_a_delayed_duplicate_of_a_folded_change_is_not_applied() -> None:
     assert other.get() == 100
 
 
-def test_a_counter_restarts_after_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_counter_restarts_after_its_period(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys expire one by one, and none of them may count early or late."""
     sandbox = place_with_wall_clock(monkeypatch)
 
     def after(seconds: float) -> Counter:
         sandbox.clock.advance(seconds)
         sandbox.server.expire()
-        return Counter(sandbox.client(), "stock", start=10, ttl="1h")
+        return Counter(sandbox.client(), "stock", start=10, period="1h")
 
     assert [after(0).add(), after(3000).add(), after(599).add(), after(2).get()] == [11, 12, 13, 10]
     assert after(1000).get() == 10

@@ -15,8 +15,8 @@ from coord._core.model import KeyValue
 from coord.errors import (
     CallTimeout,
     ClosedError,
+    ClusterReset,
     CoordError,
-    HistoryLost,
     OutcomeUnknown,
     Unavailable,
     UsageError,
@@ -174,7 +174,7 @@ def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
     topic = Topic(client, "t")
     topic.publish("a")
     ahead = topic.subscribe(from_revision=1000).open()
-    with pytest.raises(HistoryLost, match="current revision"):
+    with pytest.raises(ClusterReset, match="current revision"):
         next(ahead)
     assert texts(ahead, 1) == ["a"], "continues with the retained messages"
 

@@ -72,7 +72,7 @@ class DirectBackend(BackendBase):
     """
 
     healthy: Any = True
-    history_lost_at: Any = -math.inf
+    cluster_reset_at: Any = -math.inf
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
         self.sandbox = sandbox

@@ -167,7 +167,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
         return (self.read(request, timeout=timeout)).first
@@ -192,7 +192,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         check_int(limit, "limit", minimum=0)
         check_int(revision, "revision", minimum=0)
@@ -205,7 +205,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return self._caller.run(calls.fetch(request, self._namespace), timeout)
 
@@ -226,7 +226,7 @@ class Client(ClientBase, Recipes):
         Raises:
             UsageError: If the page size is not positive, or the revision is negative.
             Compacted: If the revision was compacted before the last page was read.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         check_int(page, "page", minimum=1)
         check_int(revision, "revision", minimum=0)
@@ -261,7 +261,7 @@ class Client(ClientBase, Recipes):
             UsageError: If more than one of `lease`, `keep_lease` and `ttl` is given.
             OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
         if ttl is None:
@@ -285,7 +285,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return self._caller.run(calls.put(request, self._namespace), timeout)
 
@@ -303,7 +303,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
         return self._caller.run(calls.delete(request, self._namespace), timeout)
@@ -318,7 +318,7 @@ class Client(ClientBase, Recipes):
         Raises:
             Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         self._caller.run(calls.compact(revision, physical=physical), timeout)
 
@@ -440,7 +440,7 @@ class Client(ClientBase, Recipes):
         Raises:
             UsageError: If the name is empty, or `max_revisions` is not positive.
             PermissionDenied: If the user may read none of the keys.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
 
         Example:
             >>> import coord
@@ -472,7 +472,7 @@ class Client(ClientBase, Recipes):
             UsageError: If the name is empty, or the store has not reached `after`.
             PermissionDenied: If the user may read none of the keys.
             CallTimeout, Unavailable: If the server is unreachable at the start.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         from coord._client.history.follow import Follower
         from coord._client.history.scope import Scope
@@ -494,7 +494,7 @@ class Client(ClientBase, Recipes):
         may not read those keys.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         from coord.recipes._base.processes import parse_processes
 
@@ -514,13 +514,15 @@ class Client(ClientBase, Recipes):
         chosen = self._caller.endpoint(endpoint)
         return self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
-    def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
+    def members(self, *, serializable: bool = False, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Return the members of the cluster.
+
+        With `serializable`, one member responds by itself. That works without a quorum, but may be out of date.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._caller.run(calls.members(linearizable=linearizable), timeout)
+        return self._caller.run(calls.members(linearizable=not serializable), timeout)
 
     def leader(self, *, timeout: Timeout = DEFAULT) -> str:
         """Return the address of the cluster's leader.
@@ -537,8 +539,10 @@ class Client(ClientBase, Recipes):
         This avoids a full scan of a large store; see `Inventory` for its limitations. Pass ``locks=False`` to skip
         locks and elections, which take the longest to find. `timeout` applies to each step of the search.
 
+        Provisional: this method and its result may change in a minor release.
+
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         from coord._client._blocking.operations.inventory import read_inventory
 
@@ -551,13 +555,15 @@ class Client(ClientBase, Recipes):
 
         An unreachable server is reported as a finding rather than raised. The check is read-only.
 
+        Provisional: this method and its result may change in a minor release.
+
         Args:
             lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
             hashes: Compare the members' data, which makes each of them read its whole database.
             timeout: How long to wait for each server.
 
         Raises:
-            HistoryLost, ClosedError.
+            ClusterReset, ClosedError.
         """
         from coord._client._blocking.operations.doctor import Doctor
 
@@ -591,7 +597,7 @@ class ClientTxn(TxnBuilder, Checked):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
         return self._caller.run(call, timeout)

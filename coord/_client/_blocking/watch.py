@@ -126,7 +126,7 @@ class Watch(Checked):
             WaitTimeout: If nothing changed before the timeout. The watch stays open.
             CallTimeout: If the server was unreachable when the timeout expired. The watch stays open.
             Compacted: If the next revision has been compacted, with ``on_compacted="raise"``.
-            HistoryLost: If the cluster was replaced or restored from a backup.
+            ClusterReset: If the cluster was replaced or restored from a backup.
             RequestError: If the server cancelled the watch, for example with `PermissionDenied`.
             UsageError: If the watch has not been opened.
             ClosedError: If the watch or the client is closed.

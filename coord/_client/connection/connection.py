@@ -156,7 +156,7 @@ class AsyncConnection(_AsyncOwner):
             CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
             RequestRefused: If the server rejected the request.
-            HistoryLost: If the cluster was replaced or rolled back.
+            ClusterReset: If the cluster was replaced or rolled back.
             ClosedError: If the connection was closed.
             UsageError: If the connection is bound to another event loop.
         """

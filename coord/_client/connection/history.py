@@ -14,7 +14,7 @@ from heapq import heappushpop
 
 from coord._client.connection.health import HealthMonitor
 from coord._core import clock
-from coord.errors import HistoryLost
+from coord.errors import ClusterReset
 
 Mark = tuple[int, int, int]
 """The number of history losses so far, and the latest revision and term seen since the last one."""
@@ -47,7 +47,7 @@ class History:
 
     def __init__(self) -> None:
         self._epoch = _Epoch(0, 0, [0], [0])
-        self._listeners: dict[object, Callable[[HistoryLost], None]] = {}
+        self._listeners: dict[object, Callable[[ClusterReset], None]] = {}
         self.monitor = HealthMonitor()
         self.lost_at = -math.inf
 
@@ -57,7 +57,7 @@ class History:
         epoch = self._epoch
         return epoch.number, epoch.revision[0], epoch.term[0]
 
-    def on_lost(self, listener: Callable[[HistoryLost], None]) -> Callable[[], object]:
+    def on_lost(self, listener: Callable[[ClusterReset], None]) -> Callable[[], object]:
         """Call `listener` on every loss, in the thread that detected it. Returns a function that removes it."""
         token = object()
         self._listeners[token] = listener
@@ -74,7 +74,7 @@ class History:
             linearizable: Whether the response reflects every write acknowledged before the request was sent.
 
         Raises:
-            HistoryLost: If the response is from another cluster or an older state. Raised once per loss.
+            ClusterReset: If the response is from another cluster or an older state. Raised once per loss.
         """
         epoch = self._epoch
         sent_epoch, sent_revision, sent_term = sent
@@ -92,7 +92,7 @@ class History:
                 heappushpop(epoch.revision, revision)
                 heappushpop(epoch.term, term)
             return
-        lost = HistoryLost(
+        lost = ClusterReset(
             text,
             cluster_id=cluster_id,
             expected_cluster_id=epoch.cluster_id,
@@ -106,12 +106,12 @@ class History:
         if self._replace(epoch, _Epoch(epoch.number + 1, cluster_id, [revision], [term]), lost):
             raise lost
 
-    def reset(self, lost: HistoryLost) -> None:
+    def reset(self, lost: ClusterReset) -> None:
         """Start a new epoch after a watch has detected a loss, and notify the listeners."""
         epoch = self._epoch
         self._replace(epoch, _Epoch(epoch.number + 1, 0, [0], [0]), lost)
 
-    def _replace(self, old: _Epoch, new: _Epoch, lost: HistoryLost) -> bool:
+    def _replace(self, old: _Epoch, new: _Epoch, lost: ClusterReset) -> bool:
         """End an epoch. Returns False if another thread ended it first."""
         successor = old.successor.setdefault(None, new)
         if self._epoch is old:

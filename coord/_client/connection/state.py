@@ -22,7 +22,7 @@ from coord._client.settings import Settings
 from coord._core import fork
 from coord._core.clock import now
 from coord._wire import error_mapping, statuses
-from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost
+from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError
 
 
 class Core:
@@ -110,7 +110,7 @@ class Core:
         """Check the header of a response.
 
         Raises:
-            HistoryLost: If the response is from another cluster, or from an older state than one seen before.
+            ClusterReset: If the response is from another cluster, or from an older state than one seen before.
         """
         if attempts.pinned and attempts.endpoint not in self.endpoints.all:
             return  # Otherwise a status request to a server of another cluster would invalidate every lock in this one.
@@ -120,7 +120,7 @@ class Core:
         header, call = response.header, attempts.call
         try:
             self.history.seen(attempts.history, header.cluster_id, header.revision, header.raft_term, call.linearizable)
-        except HistoryLost as lost:
+        except ClusterReset as lost:
             if call.write:
                 lost.add_note("the write that detected this was applied to the new history")
             raise

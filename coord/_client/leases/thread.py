@@ -30,7 +30,7 @@ from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
 from coord._core.waiting import OneShotEvent
 from coord._system import exits
 from coord._wire.methods import OWNER_METADATA
-from coord.errors import ClosedError, CoordError, HistoryLost
+from coord.errors import ClosedError, ClusterReset, CoordError
 
 logger = logging.getLogger("coord.keeper")
 
@@ -122,7 +122,7 @@ class KeeperThread:
         self._events.append(event)
         self._waker.post()
 
-    def _on_history_lost(self, _error: HistoryLost) -> None:
+    def _on_cluster_reset(self, _error: ClusterReset) -> None:
         self.keeper.lose_all("history")
 
     def _on_no_server(self, error: CoordError) -> None:
@@ -138,7 +138,7 @@ class KeeperThread:
         if first is not threading.current_thread():
             first.join()
             return
-        stop_listening = self._history.on_lost(self._on_history_lost)
+        stop_listening = self._history.on_lost(self._on_cluster_reset)
         stop_checking = self._history.monitor.reconnected.add(self.keeper.check_keys)
         sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
         try:

@@ -35,9 +35,9 @@ from coord._wire.watch import WatchSpec
 from coord.errors import (
     AuthenticationFailed,
     ClosedError,
+    ClusterReset,
     CoordError,
     ForkedError,
-    HistoryLost,
     RequestError,
     Unavailable,
 )
@@ -68,7 +68,7 @@ class _Hub(ABC):
         # Not reset after a fork: the parent's watches are dropped by token, possibly much later.
         self._tokens = itertools.count(1)
         self._reset()
-        connection.history.on_lost(self._history_lost)
+        connection.history.on_lost(self._cluster_reset)
 
     def _reset(self) -> None:
         authenticated = self._connection.core.settings.user is not None
@@ -76,7 +76,7 @@ class _Hub(ABC):
         self._inboxes: dict[int, Inbox] = {}  # includes watchers not yet added to the state machine
         self._queued_steps: deque[Callable[[], None]] = deque()
         self._waker: Any = None  # a `Waker` or an `AsyncMailbox`; in asyncio, the first watch creates it
-        self._reported_loss: HistoryLost | None = None  # the latest loss reported to the whole client
+        self._reported_loss: ClusterReset | None = None  # the latest loss reported to the whole client
         self._closed = False
 
     # --- called by readers, in any thread
@@ -130,7 +130,7 @@ class _Hub(ABC):
     def _ensure_running(self) -> None:
         """Start the thread or task that runs `_follow`, unless it is running."""
 
-    def _history_lost(self, error: HistoryLost) -> None:
+    def _cluster_reset(self, error: ClusterReset) -> None:
         """Called by the thread that detected the loss. Watches that are added after this are not affected."""
 
         def lose() -> None:
@@ -155,7 +155,7 @@ class _Hub(ABC):
                     await self._serve(await self._open())
             except CoordError as error:
                 logger.debug("watch stream ended: %s", error)
-                if isinstance(error, HistoryLost) and error is not self._reported_loss:
+                if isinstance(error, ClusterReset) and error is not self._reported_loss:
                     self._reported_loss = error
                     self._connection.history.reset(error)  # also invalidates the leases
                 machine.on_stream_end(error, clock.now())

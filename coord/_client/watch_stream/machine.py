@@ -9,7 +9,7 @@ Each watcher has these guarantees, across restarts, failovers and lost connectio
 1. It receives whole revisions in order, with no duplicates or gaps.
 2. A watcher that starts "now" gets every change after the revision at which the server confirmed it.
 3. It terminates only with an error. After a compaction (`Compacted`), the reader decides how to proceed.
-4. If the cluster was restored from a backup, the watcher fails with `HistoryLost`.
+4. If the cluster was restored from a backup, the watcher fails with `ClusterReset`.
 5. Memory is bounded. A watcher with a slow reader is cancelled on the server and later resumed after the last delivered
    revision. It misses nothing, and does not delay other watchers on the stream.
 
@@ -34,8 +34,8 @@ from coord._wire.watch import WatchSpec, create_request, read_events
 from coord.errors import (
     AuthenticationFailed,
     CertificateError,
+    ClusterReset,
     CoordError,
-    HistoryLost,
     PermissionDenied,
     RequestRefused,
     Unavailable,
@@ -126,7 +126,7 @@ class SeenHistory:
         """Check that the store still has this history.
 
         Raises:
-            HistoryLost: If the history differs.
+            ClusterReset: If the history differs.
             Unavailable: If there was no response. The next stream verifies it again.
         """
         if isinstance(answer, RequestRefused):
@@ -144,7 +144,7 @@ class SeenHistory:
             text = (
                 f"the store was restored from an older state: changes seen up to revision {self.revision} are missing"
             )
-            raise HistoryLost(text, seen_revision=self.revision)
+            raise ClusterReset(text, seen_revision=self.revision)
 
 
 @dataclass(slots=True, eq=False)
@@ -249,7 +249,7 @@ class WatchMachine:
         seen, header = self.seen, reply.header
         if header.cluster_id and seen.cluster_id not in (0, header.cluster_id):
             text = f"the endpoint belongs to cluster {header.cluster_id:x}, not to {seen.cluster_id:x}"
-            raise HistoryLost(text, seen_revision=seen.revision)
+            raise ClusterReset(text, seen_revision=seen.revision)
         seen.cluster_id = seen.cluster_id or header.cluster_id
         if reply.created:
             return self._on_created(reply)
@@ -288,7 +288,7 @@ class WatchMachine:
             watcher.watch_id = None
             if not retry:
                 self._fail(watcher, error)
-        if isinstance(error, HistoryLost):
+        if isinstance(error, ClusterReset):
             self.seen = SeenHistory()  # otherwise the same loss would also fail watchers started later
         else:
             self.seen.unverified = True

@@ -62,7 +62,7 @@ async def outage(client: aio.Client) -> dict[str, Any]:
 
 
 async def _members(client: aio.Client) -> list[tuple[ClusterMember, ServerStatus | None]]:
-    members = sorted(await client.members(linearizable=False, timeout=2), key=lambda member: member.name)
+    members = sorted(await client.members(serializable=True, timeout=2), key=lambda member: member.name)
     # The advertised URLs may not be reachable from here, so the client's own endpoints are asked too.
     results = await _statuses(client, [*client.endpoints, *(url for each in members for url in each.client_urls)])
     statuses = {each.header.member_id: each for each in results if isinstance(each, ServerStatus)}

@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
@@ -31,6 +33,7 @@ class Latch(Named):
         ...     latch.wait()
         1
         0
+        True
     """
 
     _what = "latch"
@@ -53,8 +56,8 @@ class Latch(Named):
         """
         return run_blocking(self._stored.count_down(check_int(n, "n", minimum=1), self._deadline(timeout)))
 
-    def wait(self, timeout: Duration | None = None) -> None:
-        """Wait until the count is 0.
+    def wait(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the count is 0, and return True.
 
         Raises:
             WaitTimeout: If the count is still positive after `timeout`.
@@ -62,6 +65,7 @@ class Latch(Named):
             CallTimeout: If the server is unreachable.
         """
         run_blocking(wait_on(self, timeout, self._stored.wait_for_zero))
+        return True
 
     def count(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the current count.

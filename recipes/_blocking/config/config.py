@@ -93,8 +93,8 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         file: The path of a TOML, JSON or YAML file with additional values. It is read once.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
-        cache: The path of a file that stores the last valid state. It is used at startup if the server is unreachable,
-            or if the stored values are invalid or lost.
+        cache_file: The path of a file that stores the last valid state. It is used at startup if the server is
+            unreachable, or if the stored values are invalid or lost.
         keep: The number of changes to keep in the history.
         author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
             and hostname. The history also names the client's user.
@@ -112,7 +112,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client, client.config("/app/") as config:
-        ...     change = config.update(level="debug", workers=4)
+        ...     change = config.update({"level": "debug", "workers": 4})
         ...     config.current
         {'level': 'debug', 'workers': 4}
     """
@@ -126,7 +126,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         defaults: Any = None,
         file: str | os.PathLike[str] | None = None,
         env_prefix: str | None = None,
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         keep: int = DEFAULT_KEEP,
         author: str | None = None,
         id: str | None = None,  # noqa: A002  # the name that the value has
@@ -148,10 +148,10 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         self._report = report
         self._reporting: list[Background] = []
         self._process = this_process(id, labels)
-        self._has_consumer = cache is not None or on_change is not None
+        self._has_consumer = cache_file is not None or on_change is not None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
-        self._file = None if cache is None else StateFile(cache, self.prefix, logger)
+        self._file = None if cache_file is None else StateFile(cache_file, self.prefix, logger)
 
     def open(self) -> Self:
         """Read the configuration and keep it up to date in the background until `close` is called.
@@ -329,20 +329,13 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     # --- changing
 
-    def update(
-        self,
-        changes: Mapping[str, Any] | Callable[[T], Any] | None = None,
-        /,
-        *,
-        timeout: Timeout = DEFAULT,
-        **fields: Any,
-    ) -> ConfigChange[T]:
+    def update(self, changes: Mapping[str, Any] | Callable[[T], Any], *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Change several fields in one transaction. When this returns, `current` has the new values.
 
-        Pass fields as keyword arguments, or as a mapping whose keys may be paths ("db/host"). A field named `timeout`
-        must be passed in a mapping. A map is replaced as a whole, whereas the fields of a nested model that are not
-        named keep their values. The value `coord.DEFAULT` removes a field from the store, so that it falls back to the
-        next source. If another client has made a change that this object has not seen yet, nothing is written.
+        Pass a mapping whose keys are field names or paths ("db/host"). A map is replaced as a whole, whereas the fields
+        of a nested model that are not named keep their values. The value `coord.DEFAULT` removes a field from the
+        store, so that it falls back to the next source. If another client has made a change that this object has not
+        seen yet, nothing is written.
 
         If the new value depends on the old one, pass a function that receives the current value and returns either a
         mapping of changes or a modified copy of that value. The function is called again after a concurrent write.
@@ -353,15 +346,15 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             UsageError: If a field does not exist, or its value would not survive a round trip through the store.
             CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
-        return self._apply(self._update_transform(changes, fields, timeout), timeout)
+        return self._apply(self._update_transform(changes), timeout)
 
     def stored(self, *, timeout: Timeout = DEFAULT) -> StoredConfig:
         """Read the raw value of every stored field, even if it is invalid. The configuration need not be open.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError.
         """
         found = run_blocking(read_snapshot(self._keys, self._retrier(timeout)))
         return StoredConfig(found.revision, found.texts)
@@ -382,7 +375,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             ConfigInvalid: If the result does not match the model. Nothing was written.
             UsageError: If a path or a value is invalid.
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
         """
         return self._write_texts(lambda stored: apply_texts(stored, texts), if_revision, timeout)
 
@@ -398,7 +391,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             ConfigInvalid: If a value is refused. The message names the processes.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError.
         """
         retrier = self._retrier(timeout)
         try:
@@ -415,7 +408,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         A report lags by up to three seconds. A process that was killed is listed for up to 18 seconds.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError.
         """
         retrier = self._retrier(timeout)
         found = run_blocking(read_snapshot(self._keys, retrier))
@@ -433,7 +426,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             RevisionNotFound: If the revision is not in the history.
             ConfigInvalid: If the old state no longer matches the model. Nothing was written.
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(self.history(timeout=timeout), revision).texts
@@ -473,7 +466,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             UsageError: If a field does not exist, its value cannot be stored, or no processes are selected.
             CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         return self._apply(self._rollout_transform(changes, percent, labels, raw), timeout)
 
@@ -482,7 +475,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             ConfigConflict: If no rollout is in progress.
-            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
         """
         return self._apply(lambda found: self._validated(promote_rollout(found.texts)), timeout)
 
@@ -491,7 +484,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             ConfigConflict: If no rollout is in progress.
-            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
         """
         # Skip validation: the state from before the rollout is restored even if it is invalid.
         return self._apply(lambda found: abort_rollout(found.texts), timeout)
@@ -500,7 +493,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         """Return past states with their authors, oldest first, including edits made outside coord.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError.
         """
         return run_blocking(read_history(self._client._backend, self._keys, client_deadline(self._client, timeout)))
 
@@ -511,7 +504,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             RevisionNotFound: If either revision is not in the history.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError.
         """
         history = self.history(timeout=timeout)
         old = find_entry(history, before).texts
@@ -561,18 +554,11 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         except ConfigInvalid as error:  # aborting a rollout exposed invalid values written by other clients
             return ConfigChange(old, old, fields, applied.revision, error, written)
 
-    def _update_transform(self, changes: Changes, fields: Mapping[str, Any], timeout: Timeout) -> Transform:
-        """Build the transform for the arguments of `update`."""
-        if changes is not None and fields:
-            raise UsageError("update() takes fields by name, or a mapping or function, not both")
-        if changes is None and not isinstance(timeout, Default) and (not fields or "timeout" in self._schema.fields):
-            # Otherwise a field called timeout would silently remain unchanged.
-            raise UsageError(
-                'timeout= limits the duration of update(); to change a field of that name: update({"timeout": …})'
-            )
+    def _update_transform(self, changes: Changes) -> Transform:
+        """Build the transform for the argument of `update`."""
         if callable(changes):
             return functools.partial(self._computed, changes)
-        values = requested_values(fields if changes is None else changes, None, self._schema)
+        values = requested_values(changes, None, self._schema)
         base = None if self._following is None else self._state()
 
         def transform(found: Snapshot) -> Texts:

@@ -146,7 +146,7 @@ class Every(Named):
         """Return the most recent runs, newest first.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         request = Txn(then=EveryKeys(self._key).read_runs(limit))
         seen = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
@@ -156,7 +156,7 @@ class Every(Named):
         """Delete all stored runs. Use this if clock skew has caused a run to be recorded far in the future.
 
         Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
         run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))

@@ -7,7 +7,7 @@ import functools
 import json
 import time
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
@@ -22,7 +22,7 @@ from coord.recipes._blocking._base.contended import Guarded
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.once import OnceGuardBase, OnceJob, P
 from coord.recipes.jobs.runs import JobRun
-from coord.recipes.jobs.skipping import enter_or_skip
+from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
 
 
 class OnceGuard(OnceGuardBase, Guard):
@@ -45,9 +45,10 @@ class Once(Guarded[OnceGuard]):
         ttl: As for `lock`.
         timeout: How long to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
-        wait: False to skip the job if another process is running it; the context manager then raises `AlreadyRunning`.
-            Verifying that the other process is alive takes up to about half its `ttl`. If it has died, this call runs
-            the job.
+        on_conflict: What to do if another process is running the job. "wait" waits for its result. "raise" immediately
+            raises `AlreadyRunning`. "skip" returns None after verifying that the other process is alive, which takes up
+            to about half its `ttl`; if that process has died, this call runs the job. A ``with`` block cannot be
+            skipped, so it raises `AlreadyRunning` instead.
         on_lost: As for `lock`.
 
     Raises:
@@ -73,19 +74,19 @@ class Once(Guarded[OnceGuard]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         max_attempts: int | None = None,
-        wait: bool = True,
+        on_conflict: Literal["skip", "wait", "raise"] = "wait",
         on_lost: Callable[[OnceGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._max_attempts = None if max_attempts is None else check_int(max_attempts, "max_attempts", minimum=1)
-        self._wait = wait
+        self._on_conflict = check_on_conflict(on_conflict)
 
     def begin(self) -> OnceGuard:
         """Start a run and return its guard, to be used as a context manager.
 
         Raises:
             AlreadyDone: If the job has already succeeded. The exception's `result` holds the job's result.
-            AlreadyRunning: If `wait` is False and another process is running the job.
+            AlreadyRunning: If `on_conflict` is not "wait" and another process is running the job.
             OnceFailed: If all attempts have failed.
             LockTimeout: If another process was still running the job when the timeout expired.
             RequestError: If a request fails.
@@ -95,10 +96,11 @@ class Once(Guarded[OnceGuard]):
     def run(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
-        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped because `wait`
-        is False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
+        The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped. The name of
+        the job may refer to the function's arguments: ``once("sync-{user}")``.
 
         Raises:
+            AlreadyRunning: If `on_conflict` is "raise" and another process is running the job.
             OnceFailed, LockTimeout, RequestError: As for `begin`.
             LockLost: If ownership was lost during the run. The job is not recorded as done.
             OutcomeUnknown: If the function returned, but its completion may not have been recorded.
@@ -111,6 +113,8 @@ class Once(Guarded[OnceGuard]):
         except AlreadyDone as done:
             return done.result
         except AlreadyRunning:
+            if self._on_conflict != "skip":
+                raise
             return None
         with guard:
             guard.result = call(function, *args, **kwargs)
@@ -154,10 +158,9 @@ class Once(Guarded[OnceGuard]):
     def _acquire(self, timeout: Timeout, caller: object = None) -> OnceGuard:
         job, by = self._job(), describe_caller(self._client)
         backend, enter = self._client._backend, functools.partial(job.enter, by)
-        if self._wait:
-            guard, run = run_blocking(enter(acquire_options(backend, self._ttl, timeout)))
-        else:
-            guard, run = run_blocking(enter_or_skip(backend, self._key, job.line, self._ttl, enter))
+        guard, run = run_blocking(
+            enter_unless_running(backend, self._key, job.line, self._ttl, timeout, self._on_conflict, enter)
+        )
         guard._job, guard._run = job, run
         return guard
 

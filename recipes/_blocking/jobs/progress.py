@@ -78,7 +78,7 @@ class Reporter(EphemeralBase[ProgressPart]):
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
                 background until it is closed.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         self._finish(PartState.FINISHED, "", timeout)
 
@@ -86,7 +86,7 @@ class Reporter(EphemeralBase[ProgressPart]):
         """Mark the part as FAILED. Has no effect if it has already ended.
 
         Raises:
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError: See `finish`.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError: See `finish`.
         """
         self._finish(PartState.FAILED, error, timeout)
 
@@ -164,7 +164,7 @@ class Progress(Checked):
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
-            RequestRefused, HistoryLost, ClosedError.
+            RequestRefused, ClusterReset, ClosedError.
         """
         part = new_part(self._keys.job, self._part, self._total)
         part = run_blocking(prepare_part(self._client, part, time.time(), self._timeout))

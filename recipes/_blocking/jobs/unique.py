@@ -9,15 +9,14 @@ from typing import ClassVar, Literal
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, seconds
-from coord._core.model import DEFAULT, LONGEST_TTL
-from coord.errors import AlreadyDone, AlreadyRunning, LockTimeout, UsageError
+from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.model import DEFAULT
+from coord.errors import AlreadyDone, AlreadyRunning
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.waiting import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
 from coord.recipes._blocking._base.guard import Guard
-from coord.recipes.jobs.skipping import already_running, enter_or_skip
+from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
 from coord.recipes.jobs.unique import P, R, UniqueGuardBase, UniqueRuns
 
 
@@ -26,14 +25,14 @@ class UniqueGuard(UniqueGuardBase, Guard):
 
 
 class Unique(Guarded[UniqueGuard]):
-    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", period="10m")``.
 
     Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
     arguments. A ``with`` block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
         name: The name of the work.
-        expiry: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
+        period: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
             from overlapping.
         on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
             "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
@@ -52,7 +51,7 @@ class Unique(Guarded[UniqueGuard]):
         >>> def sync():
         ...     return "synchronized"
         >>> with coord.connect("memory://") as client:
-        ...     [client.unique("sync", expiry="10m").run(sync) for _ in range(2)]
+        ...     [client.unique("sync", period="10m").run(sync) for _ in range(2)]
         ['synchronized', None]
     """
 
@@ -63,19 +62,15 @@ class Unique(Guarded[UniqueGuard]):
         client: RecipeClient,
         name: str | bytes,
         *,
-        expiry: Duration | None = None,
+        period: Duration | None = None,
         on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[UniqueGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._expiry = 0.0 if expiry is None else seconds(expiry, "expiry")
-        if expiry is not None and not 0 < self._expiry <= LONGEST_TTL:
-            raise UsageError(f"expiry must be greater than 0 and at most {LONGEST_TTL} seconds, got {expiry!r}")
-        if on_conflict not in ("skip", "wait", "raise"):
-            raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', got {on_conflict!r}")
-        self._on_conflict = on_conflict
+        self._period = 0.0 if period is None else ttl_seconds(period, "period")
+        self._on_conflict = check_on_conflict(on_conflict)
 
     def run(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run the function and return its result, or None if the call was skipped.
@@ -118,14 +113,8 @@ class Unique(Guarded[UniqueGuard]):
         make_guard = functools.partial(UniqueGuard, backend, self.name, on_lost=self._on_lost)
         runs = UniqueRuns(backend, self._key, make_guard)
         enter = functools.partial(runs.enter, by)
-        if self._on_conflict == "skip":
-            guard = run_blocking(enter_or_skip(backend, self._key, runs.line, self._ttl, enter))
-        elif self._on_conflict == "wait":
-            guard = run_blocking(enter(acquire_options(backend, self._ttl, timeout)))
-        else:
-            try:
-                guard = run_blocking(enter(acquire_options(backend, self._ttl, 0)))
-            except LockTimeout:
-                raise already_running(self._key) from None
-        guard._runs, guard._by, guard._period_end = runs, by, backend.now() + self._expiry
+        guard = run_blocking(
+            enter_unless_running(backend, self._key, runs.line, self._ttl, timeout, self._on_conflict, enter)
+        )
+        guard._runs, guard._by, guard._period_end = runs, by, backend.now() + self._period
         return guard

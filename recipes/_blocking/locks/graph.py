@@ -15,7 +15,9 @@ def lock_graph(client: RecipeClient, prefix: str | bytes = "", *, timeout: Timeo
 
     This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
 
+    Provisional: it may change in a minor release.
+
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     return run_blocking(read_graph(client._backend, prefix, call_deadline(client._backend, timeout)))

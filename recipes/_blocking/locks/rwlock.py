@@ -105,6 +105,6 @@ class RWLock(Checked):
         """Return all readers and writers in queue order.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return self._read.contenders(timeout=timeout)

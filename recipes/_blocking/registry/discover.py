@@ -46,8 +46,8 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         tags: Include only instances whose metadata contains all of these entries.
         layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read the formats of Traefik
             and CoreDNS.
-        cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
-            view is opened.
+        cache_file: The path of a file that stores the last known instances. It is used if the server is unreachable
+            when the view is opened.
         timeout: The timeout of the initial read.
 
     Raises:
@@ -72,7 +72,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         panic_threshold: float = 0,
         tags: Mapping[str, str] | None = None,
         layout: Layout = "coord",
-        cache: str | os.PathLike[str] | None = None,
+        cache_file: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> None:
         service_prefix(service, layout)
@@ -85,10 +85,10 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             balance = "round_robin" if zone is None else "zone_first"
         # Use a private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
-        self._has_consumer = cache is not None
+        self._has_consumer = cache_file is not None
         super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
         described = {"service": service, "layout": layout, "tags": self._tags}
-        self._file = None if cache is None else StateFile(cache, described, logger)
+        self._file = None if cache_file is None else StateFile(cache_file, described, logger)
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -198,7 +198,7 @@ def instances(
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     with closing(InstanceMirror(client._backend, service, layout=layout)) as follower:
         run_blocking(follower.read(client_deadline(client, timeout)))

@@ -14,7 +14,7 @@ from coord._client.settings import Settings
 from coord._core.model import ConnectionState
 from coord._wire import error_mapping, methods, statuses
 from coord._wire.statuses import Status
-from coord.errors import ClosedError, CoordError, HistoryLost
+from coord.errors import ClosedError, ClusterReset, CoordError
 from tests.simulation.recipes.simulator.clock import ManualClock
 
 ENDPOINT = Endpoint("a:1")
@@ -57,7 +57,7 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
 def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 1, None)
-    with pytest.raises(HistoryLost, match="another cluster"):
+    with pytest.raises(ClusterReset, match="another cluster"):
         answered(core, 2, ENDPOINT)
 
 

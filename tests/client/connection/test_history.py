@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from coord._client.connection.history import History, Mark
-from coord.errors import HistoryLost
+from coord.errors import ClusterReset
 
 
 def answer(
@@ -19,7 +19,7 @@ def answer(
 def test_a_lower_revision_is_reported_once() -> None:
     history = History()
     answer(history, 9)
-    with pytest.raises(HistoryLost) as caught:
+    with pytest.raises(ClusterReset) as caught:
         answer(history, 3)
     assert (caught.value.revision, caught.value.seen_revision) == (3, 9)
     assert history.mark == (1, 3, 2)
@@ -31,14 +31,14 @@ def test_a_lower_term() -> None:
     """Same cluster ID, higher revision: a server that restarted on an empty disk and has since been written to."""
     history = History()
     answer(history, 9, term=7)
-    with pytest.raises(HistoryLost, match="term 2"):
+    with pytest.raises(ClusterReset, match="term 2"):
         answer(history, 50, term=2)
 
 
 def test_another_cluster() -> None:
     history = History()
     answer(history, 9)
-    with pytest.raises(HistoryLost, match="another cluster") as caught:
+    with pytest.raises(ClusterReset, match="another cluster") as caught:
         answer(history, 100, cluster=2, linear=False)
     assert (caught.value.cluster_id, caught.value.expected_cluster_id) == (2, 1)
     answer(history, 5, cluster=2)
@@ -61,7 +61,7 @@ def test_concurrent_responses_arrive_in_any_order() -> None:
     answer(history, 9, sent=early)
     answer(history, 6, sent=early)
     assert history.mark[1] == 9
-    with pytest.raises(HistoryLost):
+    with pytest.raises(ClusterReset):
         answer(history, 4, sent=early)
 
 
@@ -69,7 +69,7 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
     history = History()
     answer(history, 9)
     early = history.mark
-    with pytest.raises(HistoryLost):
+    with pytest.raises(ClusterReset):
         answer(history, 1, sent=early, cluster=2)
     answer(history, 1, sent=early, cluster=2)
     answer(history, 2, cluster=2)
@@ -80,7 +80,7 @@ def test_many_threads_report_a_loss_once() -> None:
     history = History()
     answer(history, 9)
     early = history.mark
-    reported: list[HistoryLost] = []
+    reported: list[ClusterReset] = []
     history.on_lost(reported.append)
     raised = []
     start = threading.Barrier(8)
@@ -89,7 +89,7 @@ def test_many_threads_report_a_loss_once() -> None:
         start.wait()
         try:
             answer(history, 1, sent=early)
-        except HistoryLost as error:
+        except ClusterReset as error:
             raised.append(error)
 
     threads = [threading.Thread(target=late) for _ in range(8)]
@@ -102,14 +102,14 @@ def test_many_threads_report_a_loss_once() -> None:
 
 def test_listeners() -> None:
     history = History()
-    reported: list[HistoryLost] = []
+    reported: list[ClusterReset] = []
     forget = history.on_lost(reported.append)
     answer(history, 9)
-    history.reset(HistoryLost("a watch is ahead of its server"))
+    history.reset(ClusterReset("a watch is ahead of its server"))
     assert [str(each) for each in reported] == ["a watch is ahead of its server"]
     answer(history, 1)
     forget()
     forget()
-    history.reset(HistoryLost("again"))
+    history.reset(ClusterReset("again"))
     assert len(reported) == 1
     assert history.mark[0] == 2

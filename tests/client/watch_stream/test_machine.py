@@ -22,9 +22,9 @@ from coord.errors import (
     AuthenticationFailed,
     CertificateError,
     ClosedError,
+    ClusterReset,
     Compacted,
     CoordError,
-    HistoryLost,
     PermissionDenied,
     RequestError,
     RequestRefused,
@@ -67,7 +67,7 @@ def is_kept(seen: SeenHistory, answer: TxnResult | CoordError) -> bool | None:
     try:
         seen.verify(answer)
     except CoordError as error:
-        return False if isinstance(error, HistoryLost) else None
+        return False if isinstance(error, ClusterReset) else None
     return True
 
 
@@ -348,7 +348,7 @@ def test_another_cluster_is_a_lost_history_once() -> None:
     closing, failed = stream.on_reply(reply(11, 0, [event(11).item], cluster=8), 0.0)
     assert closing == CLOSED
     assert isinstance(failed, Fail)
-    assert isinstance(failed.error, HistoryLost)
+    assert isinstance(failed.error, ClusterReset)
     stream.add(1, WatchSpec(b"a"), 1.0)
     stream.on_open(1.0)
     assert stream.on_reply(reply(3, 0, cluster=8, created=True), 1.0) == [Ready(1, 3)]
@@ -373,7 +373,7 @@ def test_the_history_is_verified_after_every_lost_stream() -> None:
     assert stream.on_reply(created(1, 99), 1.0) == [], "once for each stream"
     closing, *failed = stream.do(lambda: stream.machine.seen.verify(RESTORED), 1.0)
     assert (following, closing) == (Create(b"l", b"", 11), CLOSED)
-    assert [type(each.error) for each in failed if isinstance(each, Fail)] == [HistoryLost, HistoryLost]
+    assert [type(each.error) for each in failed if isinstance(each, Fail)] == [ClusterReset, ClusterReset]
 
 
 PUT = event(30)
@@ -441,7 +441,7 @@ def test_a_loss_detected_elsewhere_is_not_reported_again(cluster: int) -> None:
     """Regression: a watch opened after a call had reported the loss compared revisions with the old history."""
     stream = opened(WatchSpec(b"k"))
     stream.on_reply(news(0, 30), 0.0)
-    lost = HistoryLost("a call noticed it")
+    lost = ClusterReset("a call noticed it")
     assert stream.on_error(lost, 1.0) == [CLOSED, Fail(0, lost)]
     stream.add(1, WatchSpec(b"k"), 1.0)
     stream.on_open(1.0)
@@ -449,7 +449,7 @@ def test_a_loss_detected_elsewhere_is_not_reported_again(cluster: int) -> None:
 
 
 def test_a_loss_detected_while_there_is_no_stream() -> None:
-    lost = HistoryLost("a call noticed it")
+    lost = ClusterReset("a call noticed it")
     stream = opened(WatchSpec(b"k"))
     stream.on_error(UNREACHABLE, 1.0)
     assert stream.on_error(lost, 1.0) == [Fail(0, lost)]

@@ -16,7 +16,7 @@ from coord._client._blocking.connection.connection import Connection
 from coord._core.backend import WatchTarget
 from coord._core.model import LeaseState
 from coord._wire import auth_pb2, methods, rpc_pb2
-from coord.errors import HistoryLost, PermissionDenied
+from coord.errors import ClusterReset, PermissionDenied
 from tests.conftest import make_server
 from tests.support.backend_benches import KINDS, Bench, make_bench, no_threads_left
 from tests.support.raw_calls import raw_call
@@ -129,7 +129,7 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
                 old.kill()
                 new.endpoint = old.endpoint
                 new.start()
-                with pytest.raises(HistoryLost):
+                with pytest.raises(ClusterReset):
                     watch.next(timeout=SECONDS)
             assert reported.wait(SECONDS)
             assert session.cause == "history"
@@ -148,7 +148,7 @@ def test_a_cache_notices_a_restored_server_that_has_passed_the_old_revision() ->
             shutil.copytree(server.data_dir, copy.data_dir)
             server.start()
             admin.put("t/route", "day")
-        with coord.connect(server.endpoint) as reader, reader.cache("t/") as cache:
+        with coord.connect(server.endpoint) as reader, reader.cache("t/", prefix=True) as cache:
             server.kill()
             with coord.connect(copy.start().endpoint) as others:  # while the reader is disconnected
                 for _ in range(9):

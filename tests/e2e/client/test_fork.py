@@ -266,7 +266,7 @@ class Settings:
     workers: int = 1
 
 with coord.connect(endpoint) as client, client.config("kept-config/", Settings) as config:
-    config.update(workers=2)
+    config.update({"workers": 2})
     client.put("kept-config/workers", "many")  # invalid
 
     def look():
@@ -323,7 +323,7 @@ def test_a_child_reads_the_configuration_of_its_parent_without_a_server() -> Non
 import coord
 
 with coord.connect(endpoint, timeout=1) as client, client.config("away-config/") as config:
-    config.update(workers=2)
+    config.update({"workers": 2})
     os.kill({server.pid}, signal.SIGKILL)
 
     def look():

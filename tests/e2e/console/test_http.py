@@ -65,7 +65,7 @@ def loaded(browser, path: str) -> str:
 
 
 def test_a_value_that_a_running_process_would_reject_is_refused(store):
-    typo = store.config("/app/").update(workers="eight").revision
+    typo = store.config("/app/").update({"workers": "eight"}).revision
     store.put("/app/workers", "4")
     with mounted(store) as browser:
         form = hidden_fields(loaded(browser, "actions/save-field?name=/app/&field=workers&value=eight"))

@@ -86,7 +86,7 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
         with client.lock("reports/monday"):
             assert ask(port, "/reports/monday")[0] == 409
             assert ask(port, "/reports/tuesday")[0] == 200
-        client.config("/orders/").update(level="debug")
+        client.config("/orders/").update({"level": "debug"})
         changed = answer.replace("info", "debug")
         until(lambda: ask(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
         until(lambda: len(runners(uvicorn)) >= 3, "the job runs")

@@ -20,7 +20,7 @@ import pytest
 import requests
 
 from coord import Client
-from coord.errors import CallTimeout, Compacted, HistoryLost, Unavailable
+from coord.errors import CallTimeout, ClusterReset, Compacted, Unavailable
 from tests.e2e.server.test_growing import FAST, Keeping
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import ROOT, ServerProcess
@@ -197,7 +197,7 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
         forgotten.shell(move_aside)
         began = time.time()
         start(three)
-        with pytest.raises(HistoryLost):
+        with pytest.raises(ClusterReset):
             client.get("key")
         assert client.range("key").items[0].value == b"saved"
         assert client.put("key", "new").revision > began * 1e6
@@ -229,7 +229,7 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     shown = survivor.shell("coord status --command-timeout 60", status=1)
     assert re.search(rf"{survivor.target} .* none .*coord recover", shown, re.S)
     with survivor.connect() as client:
-        assert len(client.members(linearizable=False)) == 3
+        assert len(client.members(serializable=True)) == 3
         with pytest.raises((CallTimeout, Unavailable)):  # it may be far behind
             client.get("key", serializable=True, timeout=0.2)
     assert "in use" in survivor.shell(recover, status=1)

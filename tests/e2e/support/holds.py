@@ -141,7 +141,7 @@ async def config(stage: Stage) -> Guard:
 
 @holds
 async def cache(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.cache("config/"))
+    view = await stage.enter(stage.client.cache("config/", prefix=True))
     return Guard(lambda: view.snapshot, view.close, followed=True)
 
 

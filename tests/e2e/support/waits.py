@@ -200,7 +200,7 @@ async def config(stage: Stage) -> None:
 
 @waits(lambda other: other.put("x/a", "1"))
 async def cache(stage: Stage) -> None:
-    await _all_of(stage, (await stage.enter(stage.client.cache("x/"))).changes())
+    await _all_of(stage, (await stage.enter(stage.client.cache("x/", prefix=True))).changes())
 
 
 @waits(lambda other: other.party("x").join().open())

@@ -132,7 +132,7 @@ async def returns_pending(*_: object) -> object:
 
 RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "once": lambda client, function: client.once("x").run(function),
-    "unique": lambda client, function: client.unique("x", expiry="1h").run(function),
+    "unique": lambda client, function: client.unique("x", period="1h").run(function),
     "synchronized": lambda client, function: client.synchronized("x")(function)(),
     "leader_only": lambda client, function: client.election("x").leader_only(function)(),
     "service": lambda client, function: client.service("x", address="a:1")(function)(),

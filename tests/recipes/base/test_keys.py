@@ -80,10 +80,10 @@ Recipe = Callable[[coord.Client, str], Use]
 
 def config(client: coord.Client, name: str) -> Use:
     with client.config(name, keep=2) as settings:
-        before = settings.update(level="debug")
+        before = settings.update({"level": "debug"})
         yield
         assert settings.current == {"level": "debug"}
-        settings.update(level="trace")
+        settings.update({"level": "trace"})
         assert settings.rollback(before.revision).new == {"level": "debug"}
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.errors import CallTimeout, HistoryLost, Unavailable
+from coord.errors import CallTimeout, ClusterReset, Unavailable
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
@@ -137,7 +137,7 @@ def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> N
     leave(sandbox, A)
     assert step(follower) == [(LEFT, "a")]
     (watcher,) = client.hub.watchers.values()
-    watcher.inbox.fail(HistoryLost("another cluster answers"))
+    watcher.inbox.fail(ClusterReset("another cluster answers"))
     client.hub.watchers.clear()
     register(sandbox, B)
     assert not follower.snapshot

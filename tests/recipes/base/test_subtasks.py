@@ -124,7 +124,7 @@ def test_cancellations_inside_on_change_fail_only_one_call() -> None:
             raise asyncio.CancelledError
 
         async with coord.aio.connect("memory://") as client, client.config("app/", on_change=on_change) as config:
-            await config.update(color="red")
+            await config.update({"color": "red"})
             await asyncio.wait_for(repeated.wait(), 20)
 
     asyncio.run(program())

@@ -173,7 +173,7 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
         await plain(view, *arguments)
 
     monkeypatch.setattr(live.LiveViewBase, "_begin", begin)
-    with coord.connect("memory://") as client, client.cache("settings/"):
+    with coord.connect("memory://") as client, client.cache("settings/", prefix=True):
         assert isinstance(refused[0], coord.UsageError)
 
 
@@ -181,7 +181,7 @@ def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> 
     """Regression: this raised an `AttributeError` on None."""
     with coord.connect("memory://") as client:
         client.put("settings/level", "7")
-        settings = client.cache("settings/")
+        settings = client.cache("settings/", prefix=True)
 
         def work() -> None:
             with settings, contextlib.suppress(ClosedError):

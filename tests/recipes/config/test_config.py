@@ -49,10 +49,10 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
 def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
     """Regression: it waited for the store's revision, which other keys had increased."""
     with config(client) as opened:
-        opened.update(level=5)
+        opened.update({"level": 5})
         catch_up(opened)
         server.server.put(b"/others", b"x")
-        same = opened.update(level=5)
+        same = opened.update({"level": 5})
         assert same.fields == ()
         assert same.revision <= opened.revision
 
@@ -61,7 +61,7 @@ def test_an_invalid_state_is_reported_and_not_shown(
     server: Server, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     with config(client) as opened:
-        opened.update(level=5)
+        opened.update({"level": 5})
         catch_up(opened)
         server.server.put(b"/app/level", b"100")
         (reported,) = catch_up(opened)
@@ -92,7 +92,7 @@ def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: py
     with config(client) as opened:
         server.server.put(b"/app/stranger", b"2")
         catch_up(opened)
-        opened.update(level=1)
+        opened.update({"level": 1})
     assert [record.getMessage() for record in caplog.records] == [
         "the configuration '/app/': the stored key 'stranger' is not a field of the model and is ignored"
     ]
@@ -123,9 +123,9 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
     file = tmp_path / "app.json"
     file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 7, "state": {"level": "7"}}))
     server.server.put(b"/app/level", b"100")
-    with config(client, cache=file) as opened:
+    with config(client, cache_file=file) as opened:
         assert (opened.current, opened.stale, str(opened.error)) == (Settings(7), True, "level is too large")
-        opened.update(level=8)
+        opened.update({"level": 8})
         catch_up(opened)
         assert (opened.current, opened.stale, opened.error) == (Settings(8), False, None)
 
@@ -151,12 +151,12 @@ def test_opening_fails_without_server_and_last_good_state(
     if content is not None:
         file.write_bytes(content)
     client.failures = [Unavailable("no server")] * 20
-    with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache=file):
+    with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache_file=file):
         pass
 
 
 def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: Path, caplog: Any) -> None:
-    with config(client, cache=tmp_path / "missing" / "app.json") as opened:
+    with config(client, cache_file=tmp_path / "missing" / "app.json") as opened:
         following: Any = opened._following
         opened._save_state(following)
         opened._save_state(following)
@@ -171,7 +171,7 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
         raise OSError("disk full")
 
     monkeypatch.setattr(os, "replace", fail)
-    with config(client, cache=file) as opened:
+    with config(client, cache_file=file) as opened:
         following: Any = opened._following
         opened._save_state(following)
     assert (file.read_text(), len(list(tmp_path.iterdir()))) == ("old", 1)
@@ -224,7 +224,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(3)
     with coord.connect("memory://") as client, client.config("app", on_change=reported) as opened:
-        opened.update(level="debug")
+        opened.update({"level": "debug"})
         assert reported.handled.wait(30)
     assert reported.new == {"level": "debug"}
 
@@ -235,7 +235,7 @@ def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.
 
     async def main() -> None:
         async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
-            await opened.update(level="debug")
+            await opened.update({"level": "debug"})
             assert await asyncio.to_thread(reported.handled.wait, 30)
 
     asyncio.run(main())

@@ -26,7 +26,7 @@ def lose_data(client: Client, *backup: Put) -> None:
     client.sandbox.server.txn(Txn(then=(Delete(b"/app/", b"/app0"),)))
     client.sandbox.server.txn(Txn(then=backup))
     client.sandbox.clock.advance(1)
-    client.history_lost_at = client.now()
+    client.cluster_reset_at = client.now()
 
 
 def lost_fields(opened: Any) -> Any:
@@ -40,23 +40,23 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         assert catch_up(opened) == []
         assert (opened.current, lost_fields(opened)) == (Settings(5, "production"), ("level", "name"))
         with pytest.raises(UsageError, match="name cannot be removed"):
-            opened.update(name=DEFAULT)
+            opened.update({"name": DEFAULT})
         assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
         assert (stored(client.sandbox), lost_fields(opened)) == ({"/app/level": b"6"}, ("name",))
         following: Any = opened._following
         following.follower.close()  # read again, as after a compaction
         catch_up(opened)
-        opened.update(level=DEFAULT)
+        opened.update({"level": DEFAULT})
         assert opened.current == Settings(0, "production")
         opened.update_stored(opened.kept)
         assert (opened.error, stored(client.sandbox)) == (None, {"/app/name": b"production"})
-        opened.update(name=DEFAULT)
+        opened.update({"name": DEFAULT})
         assert (opened.current, opened.error) == (Settings(), None)
 
 
 def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(client: Client) -> None:
     with config(client, dict) as opened:
-        opened.update(limits={"ann": 1, "bob": 2})
+        opened.update({"limits": {"ann": 1, "bob": 2}})
         lose_data(client)
         catch_up(opened)
         opened.update({"limits/ann": 3, "limits/eve": 4})
@@ -69,7 +69,7 @@ def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None
         opened.update({"keys/revoked": 1})
         lose_data(client)
         catch_up(opened)
-        assert opened.update(keys={"new": 2}).new["keys"] == opened.current["keys"] == {"new": 2}
+        assert opened.update({"keys": {"new": 2}}).new["keys"] == opened.current["keys"] == {"new": 2}
 
 
 def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
@@ -99,12 +99,12 @@ def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
 def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Path) -> None:
     file = tmp_path / "app.json"
     for _ in range(2):
-        with config(client, cache=file) as opened:
+        with config(client, cache_file=file) as opened:
             following: Any = opened._following
             opened._save_state(following)
             assert opened.current == Settings(5, "production")
         assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
         lose_data(client)
     file.unlink()
-    with config(client, cache=file) as opened:
+    with config(client, cache_file=file) as opened:
         assert (opened.current, opened.error) == (Settings(), None)

@@ -146,7 +146,7 @@ def two(server: Server) -> tuple[Config[Any], Config[Any]]:
 
 def test_promoting(server: Server, client: Client) -> None:
     author = config(client, author="me")
-    author.update(level=1, name="x")
+    author.update({"level": 1, "name": "x"})
     first, other = two(server)
     with first, other:
         change = author.rollout({"level": 2, "name": DEFAULT}, labels={"zone": "a"})
@@ -187,14 +187,14 @@ def test_selecting_other_processes(server: Server, client: Client) -> None:
 
 def test_updates_change_the_stored_values_below_the_staged_ones(server: Server, client: Client) -> None:
     author = config(client)
-    author.update(level=1)
+    author.update({"level": 1})
     author.rollout({"level": 50}, labels={"zone": "a"})
     first, _ = two(server)
     with first:
         first.update(lambda now: {"level": now.level + 1, "name": "y"})
         assert first.current == Settings(50, "y"), "the staged value takes precedence"
         assert stored(server)["/app/level"] == b"2", "the update changed the stored value"
-        assert first.update(name="z").new == Settings(50, "z")
+        assert first.update({"name": "z"}).new == Settings(50, "z")
         author.abort()
         catch_up(first)
         assert first.current == Settings(2, "z")
@@ -225,7 +225,7 @@ def test_invalid_values_are_not_staged(server: Server, client: Client) -> None:
         (lambda now: now, {"percent": 5}),
     ]
     author.abort()
-    author.update(level=0)
+    author.update({"level": 0})
     for changes, options in wrongs:
         with pytest.raises(UsageError):
             author.rollout(changes, **options)
@@ -242,7 +242,7 @@ def test_an_abort_is_not_validated(server: Server, client: Client) -> None:
 
 def test_a_rollback_also_restores_the_rollout(server: Server, client: Client) -> None:
     author = config(client)
-    before = author.update(level=1).revision
+    before = author.update({"level": 1}).revision
     staged = author.rollout({"level": 2}, percent=100).revision
     author.rollback(before)
     assert stored(server) == {"/app/level": b"1"}
@@ -256,7 +256,7 @@ def test_a_rollout_by_others_is_a_conflict(server: Server, client: Client) -> No
     with first:
         other.rollout({"level": 2}, percent=1)
         with pytest.raises(ConfigConflict) as conflict:
-            first.update(name="x")
+            first.update({"name": "x"})
         assert conflict.value.fields == (ROLLOUT_PATH,)
 
 

@@ -113,11 +113,11 @@ def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[d
 
     writer = config(Client(server, 1), model)
     for value in maps:
-        writer.update(value=value)
+        writer.update({"value": value})
         assert read() == value
         writer.update({"value/a": entry})
         assert read() == {**value, "a": entry}
-    writer.update(value={"a": 1, "b": 2})
+    writer.update({"value": {"a": 1, "b": 2}})
     writer.update_stored({"value/b": None, "value/c": "3"})
     assert read() == {"a": 1, "c": 3}
     writer.update_stored({"value": '{"/": 4}'})
@@ -140,7 +140,7 @@ def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObje
     values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
     value, server = data.draw(values | st.none()), Sandbox()
     defaults = {"value": data.draw(values)}
-    config(Client(server, 1), dict, defaults=defaults).update(value=value)
+    config(Client(server, 1), dict, defaults=defaults).update({"value": value})
     with config(Client(server, 2), dict, defaults=defaults) as reader:
         assert reader.current == {"value": value}
 
@@ -215,7 +215,7 @@ def test_root_models(model: Any, changes: Any, root: Any) -> None:
 def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
     server = Sandbox()
     with pytest.raises(ConfigInvalid, match=r"^value: "):
-        config(Client(server, 1), model).update(value=value)
+        config(Client(server, 1), model).update({"value": value})
     assert stored(server) == {}
 
 

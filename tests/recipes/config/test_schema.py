@@ -230,7 +230,7 @@ def test_other_models_are_refused(model: Any) -> None:
 def test_values_are_read_only() -> None:
     found = built(dict, a="[1]", b__c="2")
     for change in (
-        lambda: found.update(x=1),
+        lambda: found.update({"x": 1}),
         lambda: found.__setitem__("a", 1),
         lambda: found.pop("a"),
         lambda: found["a"].append(2),

@@ -46,7 +46,7 @@ def client(server: Server) -> Client:
 
 
 def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
-    change = config(client).update(level=5, name="x")
+    change = config(client).update({"level": 5, "name": "x"})
     assert change == ConfigChange(Settings(), Settings(5, "x"), ("level", "name"), 2)
     assert len(client.requests) == 2
     assert stored(server) == {"/app/level": b"5", "/app/name": b"x"}
@@ -54,7 +54,7 @@ def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
         client.requests.clear()
         opened.update({"level": 6})
         assert len(client.requests) == 2
-        assert opened.update(level=6).fields == ()
+        assert opened.update({"level": 6}).fields == ()
         assert len(client.requests) == 3, "an update without changes writes nothing"
         assert len(opened.history()) == 2
 
@@ -66,14 +66,11 @@ def test_a_field_called_timeout(server: Server, client: Client) -> None:
         level: int = 0
 
     slow: Config[Slow] = Config(client, "/app/", Slow)
-    for fields in ({}, {"level": 1}):
-        with pytest.raises(UsageError, match="a field of that name"):
-            slow.update(timeout=30, **fields)
-    with pytest.raises(UsageError, match="a field of that name"):
-        Config(client, "/app/", dict).update(timeout=30)
+    with pytest.raises(TypeError):
+        slow.update(timeout=30, level=1)  # type: ignore[call-arg]  # fields are not keyword arguments
     assert stored(server) == {}
     assert slow.update({"timeout": 30}, timeout=3).new == Slow(30)
-    assert config(client).update(level=1, timeout=3).fields == ("level",)
+    assert config(client).update({"level": 1}, timeout=3).fields == ("level",)
 
 
 def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: Any) -> None:
@@ -81,12 +78,12 @@ def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: A
     with config(client) as opened, Lock(client, "/app/migrate") as held:
         server.server.put(b"/app/12/34", b"a field, whatever it looks like")
         catch_up(opened)
-        first = opened.update(level=1)
+        first = opened.update({"level": 1})
         assert first.fields == ("level",)
-        assert loose.update(level=2).old == {"level": 1, "12": {"34": "a field, whatever it looks like"}}
+        assert loose.update({"level": 2}).old == {"level": 1, "12": {"34": "a field, whatever it looks like"}}
         held.release()
         catch_up(opened)
-        opened.update(level=3)
+        opened.update({"level": 3})
     loose.rollback(first.revision)
     assert stored(server) == {"/app/level": b"1", "/app/12/34": b"a field, whatever it looks like"}
     assert "migrate" not in caplog.text
@@ -94,23 +91,23 @@ def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: A
 
 def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
     with config(client) as opened:
-        opened.update(level=1)
+        opened.update({"level": 1})
         catch_up(opened)
         server.server.put(b"/app/name", b"other")
         server.server.put(b"elsewhere", b"x")
         with pytest.raises(ConfigConflict) as conflict:
-            opened.update(level=2)
+            opened.update({"level": 2})
         assert (conflict.value.fields, conflict.value.revision, conflict.value.retryable) == (("name",), 3, True)
         assert stored(server)["/app/level"] == b"1"
         catch_up(opened)
-        assert opened.update(level=2).new == Settings(2, "other")
+        assert opened.update({"level": 2}).new == Settings(2, "other")
 
 
 def test_a_conflict_between_reading_and_writing(server: Server, client: Client) -> None:
     with config(client) as opened:
         interfere(client, lambda: server.server.put(b"/app/name", b"other"))
         with pytest.raises(ConfigConflict):
-            opened.update(level=2)
+            opened.update({"level": 2})
     assert stored(server) == {"/app/name": b"other"}
 
 
@@ -154,16 +151,11 @@ def test_invalid_changes_are_not_written(server: Server, client: Client, changes
     assert not any(isinstance(request, Txn) and request.writes for request in client.requests)
 
 
-def test_fields_and_mapping_exclude_each_other(client: Client) -> None:
-    with pytest.raises(UsageError, match="not both"):
-        config(client).update({"level": 1}, name="x")
-
-
 def test_default_uncovers_the_layer_below(server: Server, client: Client) -> None:
     with config(client, defaults={"level": 3}) as opened:
-        opened.update(level=5)
+        opened.update({"level": 5})
         catch_up(opened)
-        assert opened.update(level=DEFAULT).new == Settings(3)
+        assert opened.update({"level": DEFAULT}).new == Settings(3)
         catch_up(opened)
         assert opened.origin("level") == "defaults"
     assert stored(server) == {}
@@ -174,8 +166,8 @@ def test_an_invalid_state_is_repaired_by_setting_the_field(server: Server, clien
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
         config(client).update(lambda now: {"level": 1})
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
-        config(client).update(name="x")
-    assert config(client).update(level=1).new == Settings(1)
+        config(client).update({"name": "x"})
+    assert config(client).update({"level": 1}).new == Settings(1)
     first, _ = config(client).history()
     assert config(client).diff(first.revision)[0].before == "\udcff", "the history has the exact bytes"
 
@@ -192,7 +184,7 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
 
 
 def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> None:
-    config(client).update(level=1, name="x")
+    config(client).update({"level": 1, "name": "x"})
     interfere(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/name"),))))
     assert config(client).update(lambda now: {"level": len(now.name) + 5}).new == Settings(5)
 
@@ -299,7 +291,7 @@ def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, cl
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
     client.failures = [Unavailable("no server")] * 300
     with pytest.raises(CallTimeout, match="did not respond in time"):
-        config(client).update(level=1)
+        config(client).update({"level": 1})
 
 
 def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client) -> None:
@@ -315,7 +307,7 @@ def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, 
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
     with config(client) as opened, pytest.raises(OutcomeUnknown):
-        opened.update(level=1)
+        opened.update({"level": 1})
 
 
 # --- the history
@@ -324,10 +316,10 @@ def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, 
 def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     opened = config(client, author="me")
     server.server.put(b"/app/level", b"1")
-    opened.update(level=2, name="a")
+    opened.update({"level": 2, "name": "a"})
     server.server.put(b"/app/level", b"3")
-    opened.update(name="b")
-    opened.update(name=DEFAULT)
+    opened.update({"name": "b"})
+    opened.update({"name": DEFAULT})
     found = opened.history()
     assert [(each.revision, each.author, each.changed) for each in found] == [
         (2, "", ("level",)),
@@ -352,7 +344,7 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
 
 def test_unknown_revisions_are_refused(client: Client) -> None:
     opened = config(client)
-    opened.update(level=1)
+    opened.update({"level": 1})
     for call in (opened.rollback, opened.diff):
         with pytest.raises(RevisionNotFound) as missing:
             call(77)
@@ -360,8 +352,8 @@ def test_unknown_revisions_are_refused(client: Client) -> None:
 
 
 def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Client) -> None:
-    config(client, dict).update(level=100)
-    config(client, dict).update(level=1)
+    config(client, dict).update({"level": 100})
+    config(client, dict).update({"level": 1})
     with pytest.raises(ConfigInvalid):
         config(client).rollback(2)
     assert stored(server) == {"/app/level": b"1"}
@@ -371,7 +363,7 @@ def test_a_history_of_one_entry_omits_changes_by_others(server: Server, client: 
     opened = config(client, keep=1)
     for level in (b"7", b"8"):
         server.server.put(b"/app/level", level)
-        opened.update(level=9)
+        opened.update({"level": 9})
     (entry,) = opened.history()
     assert entry.texts["level"] == "9"
 
@@ -381,7 +373,7 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     for key in (b"x", b"", b"0000000000000007"):
         server.server.put(history + key, b"?")
     opened = config(client)
-    opened.update(level=1)
+    opened.update({"level": 1})
     (entry,) = opened.history()
     assert {entry} == set(opened.history())
     assert sorted(server.server.keys(history)) == [
@@ -389,7 +381,7 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     ]
     server.server.put(history + b"9", b"in the way")
     with pytest.raises(ConfigInvalid, match="delete it"):
-        opened.update(level=2)
+        opened.update({"level": 2})
     for value in (b"[]", b'{"state":{"a":1},"changed":[],"author":""}', b'{"state":{},"changed":[],"author":5}'):
         assert parse_entry(KeyValue(b"k", value)) is None
 

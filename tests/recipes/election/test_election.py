@@ -11,7 +11,7 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import HistoryLost, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
+from coord.errors import ClusterReset, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
 from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
@@ -321,7 +321,7 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client, led = Inline(Sandbox(), 1), list[Leadership]()
-    client.failures += [SpaceExceeded("full"), HistoryLost("restored")]
+    client.failures += [SpaceExceeded("full"), ClusterReset("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
     client.failures.append(PermissionDenied("no"))

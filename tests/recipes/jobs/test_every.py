@@ -19,7 +19,7 @@ import pytz
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import LONGEST, seconds
-from coord.errors import CoordError, HistoryLost, SpaceExceeded, UsageError
+from coord.errors import ClusterReset, CoordError, SpaceExceeded, UsageError
 from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.jobs.every import Every
@@ -191,7 +191,7 @@ def test_runs_are_remembered() -> None:
     assert job.history() == []
 
 
-@pytest.mark.parametrize("failure", [SpaceExceeded("full"), HistoryLost("restored")])
+@pytest.mark.parametrize("failure", [SpaceExceeded("full"), ClusterReset("restored")])
 def test_server_failures_do_not_end_the_job(failure: CoordError) -> None:
     """Regression: every process that led while the server was full gave up, so the job never ran again."""
     client = Sandbox().client()

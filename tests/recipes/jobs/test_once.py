@@ -141,8 +141,10 @@ def test_a_block_is_entered_only_by_the_owner() -> None:
     waiter = sandbox.client()
     with Once(sandbox.client(), "migrate") as guard:
         guard.result = 7
-        with pytest.raises(AlreadyRunning), Once(waiter, "migrate", wait=False):
+        with pytest.raises(AlreadyRunning), Once(waiter, "migrate", on_conflict="skip"):
             fails()
+        with pytest.raises(AlreadyRunning):
+            Once(waiter, "migrate", on_conflict="raise").run(fails)
         with pytest.raises(LockTimeout), Once(waiter, "migrate", timeout=1):
             fails()
     with pytest.raises(AlreadyDone) as caught, Once(waiter, "migrate"):

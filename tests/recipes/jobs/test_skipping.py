@@ -14,7 +14,11 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 Recipe = Callable[..., Any]
 
-RECIPES = {"unique": Unique, "unique with expiry": partial(Unique, expiry="10m"), "once": partial(Once, wait=False)}
+RECIPES = {
+    "unique": Unique,
+    "unique with period": partial(Unique, period="10m"),
+    "once": partial(Once, on_conflict="skip"),
+}
 pytestmark = pytest.mark.parametrize("recipe", RECIPES.values(), ids=RECIPES.keys())
 
 

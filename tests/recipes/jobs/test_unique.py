@@ -44,7 +44,7 @@ def test_not_twice_at_the_same_time() -> None:
 
 def test_once_per_period_counted_from_the_beginning() -> None:
     sandbox = Sandbox()
-    unique = Unique(sandbox.client(), "sync", expiry="10m", ttl=3600)
+    unique = Unique(sandbox.client(), "sync", period="10m", ttl=3600)
     begin = sandbox.clock.now()
     unique.run(lambda: sandbox.clock.move_to(begin + 60))
     assert keys(sandbox) == [DONE]
@@ -64,7 +64,7 @@ def test_once_per_period_counted_from_the_beginning() -> None:
 
 def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
     sandbox = Sandbox()
-    unique = Unique(sandbox.client(), "sync", expiry=5)
+    unique = Unique(sandbox.client(), "sync", period=5)
     with unique:
         sandbox.clock.move_to(sandbox.clock.now() + 6)
     assert keys(sandbox) == []
@@ -72,7 +72,7 @@ def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
 
 def test_after_an_exception_it_runs_again_immediately() -> None:
     sandbox = Sandbox()
-    unique = Unique(sandbox.client(), "sync", expiry="10m")
+    unique = Unique(sandbox.client(), "sync", period="10m")
     with pytest.raises(ValueError, match="no"):
         unique.run(fails)
     assert keys(sandbox) == []
@@ -83,7 +83,7 @@ def test_waiting_for_the_other_run_and_for_the_period() -> None:
     sandbox = Sandbox()
     runner, waiter = sandbox.client(), sandbox.client()
     waiting = Unique(waiter, "sync", on_conflict="wait")
-    first = Unique(runner, "sync", expiry="1h")
+    first = Unique(runner, "sync", period="1h")
     first.__enter__()
     with pytest.raises(LockTimeout):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
@@ -102,7 +102,7 @@ def test_the_name_refers_to_arguments() -> None:
     sandbox = Sandbox()
     calls: list[int] = []
 
-    @Unique(sandbox.client(), "sync-{user}", expiry="10m")
+    @Unique(sandbox.client(), "sync-{user}", period="10m")
     def sync(user: int) -> int:
         """Synchronizes."""
         calls.append(user)
@@ -116,7 +116,7 @@ def test_the_name_refers_to_arguments() -> None:
 def test_a_lost_run_is_reported_and_does_not_count() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
-    unique = Unique(client, "sync", expiry="10m")
+    unique = Unique(client, "sync", period="10m")
 
     def work() -> None:
         sandbox.server.revoke(client.sessions()[0].lease)
@@ -136,9 +136,9 @@ def test_without_a_response_it_is_not_skipped() -> None:
 
 def test_wrong_arguments() -> None:
     client = Sandbox().client()
-    for expiry in (0, -1, "soon", 1e12, True):
-        with pytest.raises(UsageError, match="expiry"):
-            Unique(client, "sync", expiry=expiry)
+    for period in (0, -1, "soon", 1e12, True):
+        with pytest.raises(UsageError, match="period"):
+            Unique(client, "sync", period=period)
     with pytest.raises(UsageError, match="on_conflict"):
         Unique(client, "sync", on_conflict="ignore")  # type: ignore[arg-type]  # that is the point
     with pytest.raises(UsageError, match="a job"):

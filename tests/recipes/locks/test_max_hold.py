@@ -22,7 +22,7 @@ KINDS: dict[str, Callable[..., Any]] = {
     "lock": Lock,
     "rlock": RLock,
     "rwlock": lambda client, name, **options: RWLock(client, name, **options).read(),
-    "semaphore": Semaphore,
+    "semaphore": lambda client, name, **options: Semaphore(client, name, 1, **options),
     "locks": lambda client, name, **options: Locks(client, name, "other", write=["third"], **options),
 }
 

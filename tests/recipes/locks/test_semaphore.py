@@ -51,12 +51,12 @@ def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytes
 
 def test_each_caller_enters_within_its_own_limit() -> None:
     client = Sandbox().client()
-    with Semaphore(client, "pool", 3, permits=2), Semaphore(client, "pool", 3):
+    with Semaphore(client, "pool", 3, weight=2), Semaphore(client, "pool", 3):
         assert Semaphore(client, "pool", 3).locked()
-        assert not Semaphore(client, "pool", 5, permits=2).locked()
-        assert Semaphore(client, "pool", 5, permits=3).acquire(blocking=False) is False
-        with Semaphore(client, "pool", 5, permits=2):
-            assert [(each.holds, each.permits) for each in Semaphore(client, "pool").contenders()] == [
+        assert not Semaphore(client, "pool", 5, weight=2).locked()
+        assert Semaphore(client, "pool", 5, weight=3).acquire(blocking=False) is False
+        with Semaphore(client, "pool", 5, weight=2):
+            assert [(each.holds, each.permits) for each in Semaphore(client, "pool", 1).contenders()] == [
                 (True, 2),
                 (True, 1),
                 (True, 2),
@@ -73,14 +73,14 @@ def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
     sandbox = Sandbox()
     held, waiter = Semaphore(sandbox.client(), "pool", 2).acquire(), sandbox.client()
     waiter.while_waiting.append(overtake)
-    Semaphore(waiter, "pool", 2, permits=2).acquire().release()
+    Semaphore(waiter, "pool", 2, weight=2).acquire().release()
     assert not waiter.while_waiting
 
 
-@pytest.mark.parametrize("permits", [0, 4])
-def test_permits_must_fit_into_the_limit(permits: int) -> None:
-    with pytest.raises(UsageError, match="permits"):
-        Semaphore(Sandbox().client(), "pool", 3, permits=permits)
+@pytest.mark.parametrize("weight", [0, 4])
+def test_permits_must_fit_into_the_limit(weight: int) -> None:
+    with pytest.raises(UsageError, match="weight"):
+        Semaphore(Sandbox().client(), "pool", 3, weight=weight)
 
 
 def test_other_keys_count_for_nothing() -> None:

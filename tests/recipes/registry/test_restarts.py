@@ -68,7 +68,7 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
         registration_of(Client(sandbox, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
     with View(client := Client(sandbox), "s") as view:
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
-        client.history_lost_at = client.now()
+        client.cluster_reset_at = client.now()
         assert picked(view) == set("abcd")
         store(sandbox, "a", "a:1")
         store(sandbox, "x", "b:1", state=UNHEALTHY)

@@ -74,7 +74,7 @@ def write(file: Path, *addresses: str, **options: Any) -> None:
     sandbox = Sandbox()
     for address in addresses:
         register(sandbox, address, metadata={"v": address})
-    with View(Client(sandbox), "s", cache=file, **options) as view:
+    with View(Client(sandbox), "s", cache_file=file, **options) as view:
         saved(view)
 
 
@@ -84,7 +84,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
     assert oct(file.stat().st_mode & 0o777) == "0o600"
     client = Client(sandbox)
     client.failures = list(DOWN)
-    with View(client, "s", cache=file) as view:
+    with View(client, "s", cache_file=file) as view:
         assert (addresses(view), view.stale, view.in_panic_mode) == (["a:1", "b:1", "c:1"], True, False)
         picked = view.pick()
         assert picked.metadata == {"v": picked.address}
@@ -107,7 +107,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
 def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     write(file, "a:1")
-    with View(Client(Sandbox()), "s", cache=file) as view:
+    with View(Client(Sandbox()), "s", cache_file=file) as view:
         assert (addresses(view), view.stale) == ([], False)
 
 
@@ -115,7 +115,7 @@ def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
     file, client = tmp_path / "s.json", Client(Sandbox())
     write(file, "a:1")
     client.failures = [RequestRefused("no", code=7)]
-    with pytest.raises(RequestRefused), View(client, "s", cache=file):
+    with pytest.raises(RequestRefused), View(client, "s", cache_file=file):
         pass
 
 
@@ -124,7 +124,7 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
     write(file, "a:1")
     file.chmod(0o640)
     client.failures = list(DOWN)
-    with View(client, "s", cache=file) as view:
+    with View(client, "s", cache_file=file) as view:
         saved(view)
     assert oct(file.stat().st_mode & 0o777) == "0o640"
 
@@ -133,7 +133,7 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
     file, sandbox = tmp_path / "s.json", Sandbox()
     for address in ("a:1", "b:1", "c:1"):
         register(sandbox, address)
-    with View(Client(sandbox), "s", cache=file, panic_threshold=0.5) as view:
+    with View(Client(sandbox), "s", cache_file=file, panic_threshold=0.5) as view:
         saved(view)
         sandbox.clock.advance(11)
         sandbox.server.expire()
@@ -150,7 +150,7 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
 def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> None:
     file, sandbox = tmp_path / "s.json", Sandbox()
     client = Client(sandbox)
-    view = View(client, "s", cache=file)
+    view = View(client, "s", cache_file=file)
     with view:
         keep = client.handles[1]
         assert keep.name == "consume the instances of 's'"
@@ -192,7 +192,7 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
     if content is not None:
         file.write_text(content)
     client.failures = list(DOWN)
-    with pytest.raises(CallTimeout, match="timed out reading"), View(client, "s", cache=file):
+    with pytest.raises(CallTimeout, match="timed out reading"), View(client, "s", cache_file=file):
         pass
     warned = [record for record in caplog.records if "ignoring the last known state" in record.getMessage()]
     assert len(warned) == (content is not None)
@@ -202,7 +202,7 @@ def test_a_valid_file(tmp_path: Path) -> None:
     file, client = tmp_path / "s.json", Client(Sandbox())
     file.write_text(json.dumps(FILE))
     client.failures = list(DOWN)
-    with View(client, "s", cache=file) as view:
+    with View(client, "s", cache_file=file) as view:
         assert (addresses(view), view.stale) == ([], True)
 
 
@@ -211,16 +211,16 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
     file, client = tmp_path / "s.json", Client(Sandbox())
     write(file, "a:1")
     client.failures = list(DOWN)
-    with pytest.raises(CallTimeout), View(client, "s", cache=file, **options):
+    with pytest.raises(CallTimeout), View(client, "s", cache_file=file, **options):
         pass
 
 
 def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     file, sandbox = tmp_path / "s.json", Sandbox()
     registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
-    with View(Client(sandbox), "s", cache=file, layout="go") as view:
+    with View(Client(sandbox), "s", cache_file=file, layout="go") as view:
         saved(view)
     client = Client(sandbox, 2)
     client.failures = list(DOWN)
-    with View(client, "s", cache=file, layout="go") as view:
+    with View(client, "s", cache_file=file, layout="go") as view:
         assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]

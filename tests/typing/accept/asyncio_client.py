@@ -40,7 +40,7 @@ async def work() -> None:
         await each.nack()
     async with aio.lock("/my-lock"):
         pass
-    async with aio.cache("app/") as cached:
+    async with aio.cache("app/", prefix=True) as cached:
         assert_type(await cached.get("app/a"), coord.KeyValue | None)
         async for change in cached.changes():
             assert_type(change.key, bytes)

@@ -43,7 +43,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
         assert_type(meeting.wait(timeout=1), int)
     except coord.BarrierBroken as broken:
         meeting.reset(broken)
-    with client.cache("app/") as cached:
+    with client.cache("app/", prefix=True) as cached:
         assert_type(cached["app/a"], coord.KeyValue)
         assert_type(cached.get("app/a", at_least=7), coord.KeyValue | None)
         assert_type(cached.wait_for(7).revision, int)

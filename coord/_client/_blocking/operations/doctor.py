@@ -39,7 +39,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
-from coord.errors import Compacted, CoordError, HistoryLost, PermissionDenied, RequestRefused, UsageError
+from coord.errors import ClusterReset, Compacted, CoordError, PermissionDenied, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
@@ -117,7 +117,7 @@ class Doctor:
         self._asked[endpoint.address] = endpoint
         call = calls.status(endpoint.address)
         try:
-            with suppress(HistoryLost):  # raised once for each change of the cluster ID, which is compared later
+            with suppress(ClusterReset):  # raised once for each change of the cluster ID, which is compared later
                 return self._caller.run(call, self._timeout, endpoint)
             return self._caller.run(call, self._timeout, endpoint)
         except (*TRANSIENT, RequestRefused) as error:

@@ -8,7 +8,7 @@ from tests.e2e.support.actors import Actor
 
 async def look(stage: Stage) -> None:
     """For each revision that the test sends, wait for it and report the contents."""
-    cache = stage.client.cache(stage.name, timeout=60)
+    cache = stage.client.cache(stage.name, prefix=True, timeout=60)
     blocking = hasattr(cache, "__enter__")
     opened = cache.__enter__() if blocking else await cache.__aenter__()
     try:

@@ -57,7 +57,7 @@ class SimBackend(BackendBase):
     """See `coord._core.backend.Backend`. Every wait suspends the current coroutine until the world resumes it."""
 
     healthy: Any = True
-    history_lost_at: Any = -math.inf
+    cluster_reset_at: Any = -math.inf
 
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
