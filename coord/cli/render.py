@@ -53,8 +53,13 @@ def render(
     The Jinja templates can use these functions: instances("orders") returns the available instances of a service,
     services() the names of all services, and config("/app/") the keys under a prefix.
 
-    A file is replaced only if its content has changed and the check has passed. After a failure, all files are left
-    unchanged and coord retries. If a service has no instances, the files keep its last known ones.
+    A file is replaced only if its content has changed and the check has passed. If a template or a check fails, all
+    files are left unchanged and coord retries. If the reload fails, the new files stay, and the reload is retried until
+    it succeeds, also by the next run. Until then, a file named .reload-NAME exists next to the target.
+
+    If a service loses all its instances while coord is running, the files keep its last known ones. If it has none at
+    startup, which includes every run with --once, instances() is empty and the files are replaced with ones that list
+    no instances, unless the check rejects them.
     """
     if check is not None and "{}" not in check:
         raise click.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
@@ -203,7 +208,6 @@ class Files:
         self._templates = templates
         self._check = check
         self._reload = reload
-        self._reload_due = False
 
     def update(self) -> None:
         """Replace the files whose content has changed and run the reload command.
@@ -222,18 +226,25 @@ class Files:
                     _write(new[path], text, path)
             for path, fresh in new.items():
                 self._run_check(path, fresh)
+            if self._reload is not None:
+                for path in new:  # first, because this process may be killed as soon as a file is replaced
+                    _reload_marker(path).touch()
             for path, fresh in new.items():
                 os.replace(fresh, path)
-                self._reload_due = True
                 output.line(f"wrote {path}")
         finally:
             for fresh in new.values():
                 fresh.unlink(missing_ok=True)
-        if self._reload_due and self._reload is not None:
-            code = subprocess.run(self._reload, shell=True, check=False).returncode
-            if code:
-                raise RuntimeError(f"the reload command failed with exit code {code}")
-        self._reload_due = False
+        self._run_pending_reload()
+
+    def _run_pending_reload(self) -> None:
+        markers = [marker for marker in map(_reload_marker, self._templates) if marker.exists()]
+        if self._reload is None or not markers:
+            return
+        if code := subprocess.run(self._reload, shell=True, check=False).returncode:
+            raise RuntimeError(f"the reload command failed with exit code {code}")
+        for marker in markers:
+            marker.unlink(missing_ok=True)
 
     def _run_check(self, path: Path, fresh: Path) -> None:
         if self._check is None:
@@ -243,6 +254,11 @@ class Files:
         if done.returncode:
             said = done.stdout.decode(errors="replace").strip()
             raise RuntimeError(f"{path} was not updated: the check failed with exit code {done.returncode}\n{said}")
+
+
+def _reload_marker(target: Path) -> Path:
+    """Return the file that exists from just before the target is replaced until a reload has succeeded."""
+    return target.with_name(f".reload-{target.name}")
 
 
 def _render(path: Path, template: Template) -> bytes:

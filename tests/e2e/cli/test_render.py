@@ -108,12 +108,30 @@ def test_a_reload_that_failed_is_repeated(client: coord.Client, tmp_path: Path) 
     file = Rendered(client, tmp_path, "text", reload=f"cat {tmp_path}/ready")
     with pytest.raises(RuntimeError, match="the reload command failed with exit code 1"):
         file.update()
+    assert file.path.read_text() == "text"
+    file = Rendered(client, tmp_path, "text", reload=f"cat {tmp_path}/ready")  # the next run
     with pytest.raises(RuntimeError, match="the reload command failed"):
         file.update()
     (tmp_path / "ready").touch()
     assert file.update() == "text"
     (tmp_path / "ready").unlink()
     assert file.update() == "text"
+
+
+def test_a_reload_is_recorded_before_the_file_is_replaced(
+    client: coord.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace_and_die(fresh: Path, target: Path) -> None:
+        fresh.rename(target)
+        raise SystemExit
+
+    reload = f"touch {tmp_path}/reloaded"
+    with monkeypatch.context() as patch:
+        patch.setattr("os.replace", replace_and_die)
+        with pytest.raises(SystemExit):
+            Rendered(client, tmp_path, "text", reload=reload).update()
+    Rendered(client, tmp_path, "text", reload=reload).update()
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 
 
 def test_a_new_file_has_the_permissions_of_the_old_one(
