@@ -69,26 +69,22 @@ def _variables(prefix: str, cache: KeyCache) -> dict[str, str]:
 
 def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
     """Run the command, restarting it when the variables change, and return its exit code."""
-    variables, changed, stopped = _variables(prefix, cache), False, False
+    variables, changed, signals = _variables(prefix, cache), False, processes.Signals()
 
     def signal_to_send() -> signal.Signals | None:
         nonlocal changed
         try:
-            if changed or _variables(prefix, cache) == variables:
+            if changed or signals.stopping or _variables(prefix, cache) == variables:
                 return None
         except CoordError:  # read permission may have been revoked; keep the command running anyway
             return None
         changed = True
         return signal.SIGTERM
 
-    def before_sigterm() -> None:
-        nonlocal stopped
-        stopped = True
-
-    while True:
-        code = processes.run(
-            command, environment=variables, signal_to_send=signal_to_send, before_sigterm=before_sigterm
-        )
-        if stopped or not changed:
-            return code
-        variables, changed = _variables(prefix, cache), False
+    with processes.handle_signals(commands.FORWARDED, signals):
+        while True:
+            code = processes.run(command, environment=variables, signal_to_send=signal_to_send, signals=signals)
+            variables = _variables(prefix, cache)
+            if signals.stopping or not changed:
+                return code
+            changed = False

@@ -13,12 +13,31 @@ from coord._system import commands, processes
 _POLL_SECONDS = 0.1
 
 
+class Signals:
+    """A handler for the signals that `run` forwards.
+
+    Attributes:
+        pending: The signals that have not been forwarded yet.
+        stopping: Whether SIGTERM, SIGINT or SIGQUIT has arrived. SIGHUP does not count, since it often means "reload".
+    """
+
+    def __init__(self) -> None:
+        self.pending: list[int] = []
+        self.stopping = False
+
+    def __call__(self, number: int, _frame: FrameType | None) -> None:
+        """Record a signal."""
+        self.pending.append(number)
+        self.stopping |= number != processes.HANGUP
+
+
 def run(
     command: Sequence[str],
     *,
     environment: Mapping[str, str] | None = None,
     signal_to_send: Callable[[], signal.Signals | None] = lambda: None,
     before_sigterm: Callable[[], object] = lambda: None,
+    signals: Signals | None = None,
 ) -> int:
     """Run a command and return its exit code, or 128 plus the signal that killed it.
 
@@ -30,13 +49,14 @@ def run(
         environment: Additional environment variables.
         signal_to_send: Called ten times a second. Returns SIGTERM or SIGKILL to stop the command, otherwise None.
         before_sigterm: Called before a received SIGTERM is forwarded.
+        signals: The handler of a caller that also handles signals before and after the command runs.
     """
-    received: list[int] = []
-    with handle_signals(commands.FORWARDED, lambda number, _frame: received.append(number)):
+    signals = signals or Signals()
+    with handle_signals(commands.FORWARDED, signals):
         child = commands.Command(command, {**os.environ, **(environment or {})})
         while (code := child.wait(_POLL_SECONDS)) is None:
-            while received:
-                number = received.pop(0)
+            while signals.pending:
+                number = signals.pending.pop(0)
                 if number == signal.SIGTERM:
                     before_sigterm()
                 child.send_signal(number)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -12,6 +13,15 @@ from tests.e2e.support.actors import coord as command
 from tests.support.servers import ServerProcess
 
 PRINTS = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
+STOPS_SLOWLY = """
+import os, signal, sys
+numbers = {signal.SIGTERM, signal.SIGINT, signal.SIGQUIT}
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print(os.environ["DB_URL"], flush=True)
+signal.sigwait(numbers)
+print("stopping", flush=True)
+sys.exit(int(signal.sigwait(numbers)))
+"""
 
 
 @pytest.fixture
@@ -40,6 +50,21 @@ def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix:
         assert "ended" in actor.text
         actor.signal(signal.SIGTERM)
         assert actor.end() == 3, actor.text
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda each: each.name)
+def test_a_signal_during_a_restart_ends_it(
+    server: ServerProcess, prefix: bytes, client: coord.Client, number: signal.Signals
+) -> None:
+    client.put("/app/db/url", "db1")
+    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
+    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as actor:
+        actor.wait_for("db1")
+        client.put("/app/db/url", "db2")
+        actor.wait_for("stopping")
+        actor.signal(number)
+        assert actor.end() == number, actor.text
+        assert "db2" not in actor.text
 
 
 def test_a_command_that_does_not_exist(server: ServerProcess) -> None:
