@@ -729,10 +729,13 @@ def serving(
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
-    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
-    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
-    servers are ignored.
+    missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
+    or else of the route to the registry. If a detected address is loopback but the registry's is not, a warning is
+    logged.
+
+    A process that listens on several ports, such as one for metrics, must name one: with ``":8000"``, it is registered
+    once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
+    the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 

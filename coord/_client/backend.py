@@ -117,6 +117,11 @@ class BackendBase(Backend):
         return self._keeper.keeper
 
     @property
+    def endpoints(self) -> tuple[str, ...]:
+        """See `Backend.endpoints`."""
+        return ()
+
+    @property
     def user(self) -> str:
         """See `Backend.user`."""
         return ""

@@ -73,6 +73,11 @@ class _NetworkBackend(BackendBase):
         return self._history.monitor.health.ok
 
     @property
+    def endpoints(self) -> tuple[str, ...]:
+        """See `Backend.endpoints`."""
+        return tuple(endpoint.address for endpoint in self._connection.core.settings.endpoints)
+
+    @property
     def user(self) -> str:
         """See `Backend.user`."""
         return str(self._connection.core.settings.identity)

@@ -186,6 +186,11 @@ class Backend(Protocol):
         """The user with which the client logs in; empty if there is none."""
         ...
 
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The addresses of the servers, as ``host:port`` or ``unix:/path``."""
+        ...
+
     def now(self) -> float:
         """Return the time in seconds on the lease clock: `coord._core.clock.now`, or a virtual clock."""
         ...

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
+import ipaddress
+import logging
 import os
 import re
 import socket
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -17,16 +19,19 @@ from coord._core import fork
 from coord._system import listening
 from coord.errors import UsageError
 
+logger = logging.getLogger("coord.registry")
+
 ANY_HOST: Final = ("", "0.0.0.0", "::")
 
 
 def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
-    """Return the address to advertise for this process, or None if it is not listening yet.
+    """Return the address at which this process serves, or None if it is not listening yet. It may be a wildcard.
 
     The address comes from `given`, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A missing
-    port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address.
+    host or port is filled in from the socket.
 
-    Blocking sockets are ignored if the server runs on an `event_loop`, which cannot serve them.
+    When the port is detected, blocking sockets are ignored if the server runs on an `event_loop`, which cannot serve
+    them.
 
     Raises:
         UsageError: If no port is given and the process listens on several.
@@ -39,18 +44,21 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
         return given  # a URL
     host, port = _host_and_port(given)
     if port is None:
-        found = sorted(each.address for each in sockets if each.address and not (event_loop and each.blocking))
-        if not found:
-            return None
-        if len(ports := sorted({number for _, number in found})) > 1:
-            raise UsageError(
-                f"this process listens on several ports ({', '.join(map(str, ports))}); name the one to register in"
-                " the address or in COORD_ADVERTISE, as 'HOST:PORT' or ':PORT'"
-            )
-        host, port = host or found[0][0], found[0][1]
+        found = [each.address for each in sockets if each.address and not (event_loop and each.blocking)]
+    elif host in ANY_HOST:
+        found = [each.address for each in sockets if each.address and each.address[1] == port]
+    else:
+        return _join(host, port)  # it may belong to a NAT or a proxy
+    if not found:
+        return None
+    if len(ports := sorted({number for _, number in found})) > 1:
+        raise UsageError(
+            f"this process listens on several ports ({', '.join(map(str, ports))}); name the one to register in"
+            " the address or in COORD_ADVERTISE, as 'HOST:PORT' or ':PORT'"
+        )
     if host in ANY_HOST:
-        host = _own_address()
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        host = min((each for each, _ in found), key=lambda each: (_is_loopback(each), each))
+    return _join(host, ports[0])
 
 
 def async_served_address(given: str | None = None) -> str | None:
@@ -58,14 +66,28 @@ def async_served_address(given: str | None = None) -> str | None:
     return served_address(given, event_loop=True)
 
 
-def check_ports(given: str | None) -> None:
-    """Raise `UsageError` if no port is given and the process listens on several."""
-    served_address(given)
+def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) -> str:
+    """Replace a wildcard in the result of `served_address`, and warn if other hosts cannot reach the result.
 
-
-async def async_check_ports(given: str | None) -> None:
-    """Like `check_ports`, but in a thread, because a busy server has thousands of sockets."""
-    await asyncio.to_thread(async_served_address, given)
+    This may resolve the names in `endpoints`, which are the addresses of the registry.
+    """
+    given = _advertised(given)
+    if "//" in given or _host_and_port(given)[0] not in ANY_HOST:
+        return served
+    host, port = _host_and_port(served)
+    servers = [_host_and_port(each)[0] for each in endpoints if not each.startswith("unix:")]
+    remote = [each for each in servers if not _is_loopback(each)]
+    if host in ANY_HOST:
+        host = _own_address(host, remote)
+    address = _join(host, port)
+    if remote and _is_loopback(host):
+        logger.warning(
+            "the registry is at %s, but this server is registered at %s, which other hosts cannot reach; listen on"
+            " another address, or set COORD_ADVERTISE to the address that clients should use",
+            remote[0],
+            address,
+        )
+    return address
 
 
 def detects_port(given: str | None) -> bool:
@@ -84,12 +106,28 @@ def _host_and_port(address: str) -> tuple[str, int | None]:
     return parts.hostname or "", parts.port
 
 
-def _own_address() -> str:
-    """Return this host's outbound address."""
-    for family, other in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            if probe.connect_ex((other, 9)) == 0:  # only a route lookup: connecting a UDP socket sends nothing
-                return str(probe.getsockname()[0])
+def _join(host: str, port: int | None) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _own_address(wildcard: str, servers: Sequence[str]) -> str:
+    """Return the local address of the default route, or else of the route to one of the servers."""
+    family = socket.AF_INET6 if wildcard == "::" else socket.AF_INET
+    routes = [(socket.AF_INET, "192.0.2.1")]  # an IPv6 socket normally accepts IPv4 too, but not the other way around
+    if family == socket.AF_INET6:
+        routes.append((family, "2001:db8::1"))
+    for route_family, destination in (*routes, *((family, each) for each in servers)):
+        with suppress(OSError), socket.socket(route_family, socket.SOCK_DGRAM) as probe:
+            probe.connect((destination, 9))  # only a route lookup: connecting a UDP socket sends nothing
+            if not _is_loopback(host := str(probe.getsockname()[0])):
+                return host
     return "127.0.0.1"
 
 

@@ -23,6 +23,7 @@ from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
+from coord._core.waiting import async_in_thread
 from coord.errors import ClosedError, CoordError, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
@@ -33,10 +34,10 @@ from coord.recipes.registry.listening import (
     AddressLock,
     GunicornMaster,
     async_before_worker_exit,
-    async_check_ports,
     async_served_address,
     detects_port,
     id_of_address,
+    reachable_address,
 )
 from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
 
@@ -60,10 +61,13 @@ class AsyncServing(Checked):
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
-    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
-    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
-    servers are ignored.
+    missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
+    or else of the route to the registry. If a detected address is loopback but the registry's is not, a warning is
+    logged.
+
+    A process that listens on several ports, such as one for metrics, must name one: with ``":8000"``, it is registered
+    once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
+    the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -156,7 +160,8 @@ class AsyncServing(Checked):
     @async_as_coroutine
     async def _serve(self, backend: Backend) -> None:
         try:
-            address = await run_async(_eventually(backend, lambda: async_served_address(self._address)))
+            served = await run_async(_eventually(backend, lambda: async_served_address(self._address)))
+            address = await async_in_thread(reachable_address, served, self._address, backend.endpoints)
 
             @async_as_coroutine
             async def register() -> None:
@@ -191,7 +196,7 @@ class AsyncServing(Checked):
         pause = POLL_SECONDS if detects_port(self._address) else inf
         while True:
             await run_async(backend.sleep(until=backend.now() + pause))
-            await async_check_ports(self._address)
+            await async_in_thread(async_served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     async def _hand_over(self, claim: AddressLock, key: bytes) -> None:

@@ -13,6 +13,7 @@ from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
+from coord._core.waiting import in_thread
 from coord.errors import ClosedError, CoordError, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
@@ -24,9 +25,9 @@ from coord.recipes.registry.listening import (
     AddressLock,
     GunicornMaster,
     before_worker_exit,
-    check_ports,
     detects_port,
     id_of_address,
+    reachable_address,
     served_address,
 )
 from coord.recipes.registry.register import RegisterOptions
@@ -40,10 +41,13 @@ class Serving(Checked):
     signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
-    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. A process that
-    listens on several ports, such as one for metrics, must name one: ``":8000"``. Otherwise an error is logged and the
-    server is not registered, or is deregistered when the second port appears. Under asyncio, the ports of threaded
-    servers are ignored.
+    missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
+    or else of the route to the registry. If a detected address is loopback but the registry's is not, a warning is
+    logged.
+
+    A process that listens on several ports, such as one for metrics, must name one: with ``":8000"``, it is registered
+    once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
+    the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -136,7 +140,8 @@ class Serving(Checked):
     @as_coroutine
     def _serve(self, backend: Backend) -> None:
         try:
-            address = run_blocking(_eventually(backend, lambda: served_address(self._address)))
+            served = run_blocking(_eventually(backend, lambda: served_address(self._address)))
+            address = in_thread(reachable_address, served, self._address, backend.endpoints)
 
             @as_coroutine
             def register() -> None:
@@ -171,7 +176,7 @@ class Serving(Checked):
         pause = POLL_SECONDS if detects_port(self._address) else inf
         while True:
             run_blocking(backend.sleep(until=backend.now() + pause))
-            check_ports(self._address)
+            in_thread(served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     def _hand_over(self, claim: AddressLock, key: bytes) -> None:

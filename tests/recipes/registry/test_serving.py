@@ -23,13 +23,14 @@ def listen_on(monkeypatch, *addresses):
 def port(monkeypatch):
     """The only port on which this process appears to listen."""
     listen_on(monkeypatch, ("0.0.0.0", 8080))
-    monkeypatch.setattr(listening, "_own_address", lambda: "10.0.0.7")
+    monkeypatch.setattr(listening, "_own_address", lambda *_: "10.0.0.7")
 
 
 @pytest.mark.parametrize(
     ("given", "environment", "address"),
     [
-        (":81", {}, "10.0.0.7:81"),
+        (":8080", {}, "10.0.0.7:8080"),
+        ("10.0.0.8:81", {}, "10.0.0.8:81"),
         ("shop.example", {"COORD_ADVERTISE": "10.0.0.8:80"}, "shop.example:8080"),
         (None, {"COORD_ADVERTISE": "10.0.0.8:80", "POD_IP": "10.0.0.9"}, "10.0.0.8:80"),
         (None, {"POD_IP": "fd00::9"}, "[fd00::9]:8080"),
@@ -40,7 +41,32 @@ def port(monkeypatch):
 def test_the_address(port, monkeypatch, given, environment, address):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.setenv(name, environment.get(name, ""))
-    assert listening.served_address(given) == address
+    served = listening.served_address(given)
+    assert served is not None
+    assert listening.reachable_address(served, given, ()) == address
+
+
+def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
+    listen_on(monkeypatch, ("0.0.0.0", 9464))
+    assert listening.served_address(":80") is None
+    listen_on(monkeypatch, ("0.0.0.0", 9464), ("127.0.0.1", 80), ("192.168.0.7", 80))
+    assert listening.served_address(":80") == "192.168.0.7:80"
+
+
+@pytest.mark.parametrize(
+    ("given", "endpoint", "warns"),
+    [
+        (":80", "registry.example:2379", True),
+        (":80", "[fd00::1]:2379", True),
+        ("127.0.0.1", "registry.example:2379", False),
+        (":80", "localhost:2379", False),
+        (":80", "[::1]:2379", False),
+        (":80", "unix:/run/coord.sock", False),
+    ],
+)
+def test_a_detected_loopback_address_is_reported_if_the_registry_is_remote(caplog, given, endpoint, warns):
+    assert listening.reachable_address("127.0.0.1:80", given, [endpoint]) == "127.0.0.1:80"
+    assert ("COORD_ADVERTISE" in caplog.text) is warns
 
 
 def test_a_process_with_several_ports_must_name_one(monkeypatch):
