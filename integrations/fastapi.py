@@ -243,6 +243,8 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(function)  # `coord.every` inspects the signature for the guard parameter
     async def call(**guard: object) -> object:
-        return await async_in_thread(function, **guard)  # shielded from cancellation, so that runs never overlap
+        return await async_in_thread(
+            lambda: function(**guard)
+        )  # shielded from cancellation, so that runs never overlap
 
     return call

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
-    from tenacity import RetryCallState
+    from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import RecipeClient
@@ -577,7 +577,7 @@ class AsyncRecipes(Checked):
         maxsize: int = 0,
         visibility_timeout: Duration | None = None,
         max_attempts: int | None = 20,
-        backoff: Duration | Callable[[RetryCallState], float] | None = None,
+        backoff: Duration | Callable[[int, BaseException | None], Duration] | wait_base | None = None,
         dedup_window: Duration = 300,
         gate: QueueGate | None = None,
         ttl: Duration = 10,

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
-    from tenacity import RetryCallState
+    from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._blocking._base.guard import Guard
@@ -1165,7 +1165,7 @@ def queue(
     maxsize: int = 0,
     visibility_timeout: Duration | None = None,
     max_attempts: int | None = 20,
-    backoff: Duration | Callable[[RetryCallState], float] | None = None,
+    backoff: Duration | Callable[[int, BaseException | None], Duration] | wait_base | None = None,
     dedup_window: Duration = 300,
     gate: QueueGate | None = None,
     ttl: Duration = 10,
@@ -1183,9 +1183,10 @@ def queue(
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
-        backoff: How long a failed job waits: a duration, or one of tenacity's wait strategies. By default the delay
-            doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps
-            strict order.
+        backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
+            ``(attempts, error)`` that returns a duration; `error` is None after a `nack`. By default the delay doubles
+            from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps strict
+            order.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than

@@ -486,7 +486,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If a blocking client is given a coroutine function.
             ClosedError: If the client was closed.
         """
-        async_check_callback(callback)
+        async_check_callback(callback, ["health"])
         notify = partial(async_call_in_subtask, callback)
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 

@@ -1,15 +1,24 @@
-"""Classifies and calls the functions that users pass to recipes, decorators and integrations.
+"""Checks and calls the functions that users pass to recipes, decorators and integrations.
 
 Calling a coroutine function or a generator function does not run its body. If that goes undetected, work is recorded as
-done without having run, or runs after its lock was released. The `check` functions reject what can be detected in
-advance; `call` catches the rest, such as a lambda that returns a coroutine.
+done without having run, or runs after its lock was released. So every function is checked when it is passed, and is
+called through `call` or `async_call`, which catch the rest, such as a lambda that returns a coroutine.
 
-The ``async_`` functions are for asyncio. The generated blocking classes use their counterparts.
+There are three kinds; docs/reference/callbacks.md lists the parameters of each.
+
+* A *body* is a decorated function, a handler or a transaction. In asyncio it must be a coroutine function:
+  `async_check_function`.
+* A *callback* may be a plain function in asyncio too, and an awaitable result is awaited: `async_check_callback`.
+* An *inline function* is called where nothing can be awaited, so it must always be plain: `check_inline`.
+
+The generated blocking classes use the counterparts without ``async_``, which accept only plain functions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
 from functools import partial
 from types import AsyncGeneratorType, GeneratorType
@@ -21,14 +30,16 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def is_async(function: object) -> bool:
+def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     """Return whether a function, method, partial or callable object is a coroutine function.
 
-    Raises:
-        UsageError: If it is not callable, or is a generator function.
-    """
-    import inspect  # slow to import, and a plain lock does not need it
+    Args:
+        function: What the user passed.
+        takes: The names of the positional arguments that it will get; None if they are not known.
 
+    Raises:
+        UsageError: If it is not callable, is a generator function, or does not accept the arguments.
+    """
     if not callable(function):
         raise UsageError(f"{function!r} is not a function")
     target: object = function
@@ -37,58 +48,80 @@ def is_async(function: object) -> bool:
     candidates = (function, target, type(target).__call__)
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates):
         raise UsageError(f"{function!r} is a generator function; calling it does not run its body")
+    if takes is not None:
+        _check_arguments(function, takes)
     return any(inspect.iscoroutinefunction(each) for each in candidates)
+
+
+def _check_arguments(function: Callable[..., Any], takes: Sequence[str]) -> None:
+    try:
+        # A decorator may supply arguments itself, so the signature of the function that it wraps proves nothing.
+        inspect.signature(function, follow_wrapped=False).bind(*takes)
+    except ValueError:
+        return  # a builtin without a signature
+    except TypeError as error:
+        raise UsageError(f"{function!r} cannot be called as function({', '.join(takes)}): {error}") from None
 
 
 def parameters(function: Callable[..., Any]) -> list[str]:
     """Return a function's parameter names, or no names for a builtin without a signature."""
-    import inspect
-
     try:
         return list(inspect.signature(function).parameters)
     except ValueError:
         return []
 
 
-def check_function(function: object) -> None:
-    """Check a function that blocking code calls.
+def check_function(function: object, takes: Sequence[str] | None = None) -> None:
+    """Check a body that blocking code calls.
 
     Raises:
-        UsageError: If it is not a plain function.
+        UsageError: If it is not a plain function, or as in `is_async`.
     """
-    if is_async(function):
+    if is_async(function, takes):
         raise UsageError(f"{function!r} is a coroutine function; use coord.aio for it")
 
 
-def async_check_function(function: object) -> None:
-    """Check a function that asyncio code awaits.
+def async_check_function(function: object, takes: Sequence[str] | None = None) -> None:
+    """Check a body that asyncio code awaits.
 
     Raises:
-        UsageError: If it is not a coroutine function.
+        UsageError: If it is not a coroutine function, or as in `is_async`.
     """
-    if not is_async(function):
-        raise UsageError(f"{function!r} is not a coroutine function; use coord instead of coord.aio for it")
+    if not is_async(function, takes):
+        raise UsageError(
+            f"{function!r} is not a coroutine function. Bind arguments with functools.partial instead of a lambda. "
+            "Run blocking code with `await job.to_thread(function)`, or the same method of any other guard, "
+            "or use coord instead of coord.aio"
+        )
 
 
-def check_callback(callback: object) -> None:
-    """Like `check_function`, for an optional callback."""
-    if callback is not None:
-        check_function(callback)
+def check_callback(function: object, takes: Sequence[str] | None = None) -> None:
+    """Check a callback that blocking code calls. Like a body, it must be a plain function."""
+    check_function(function, takes)
 
 
-def async_check_callback(callback: object) -> None:
-    """Like `check_callback`, but both plain functions and coroutine functions are accepted."""
-    if callback is not None:
-        is_async(callback)
+def async_check_callback(function: object, takes: Sequence[str] | None = None) -> None:
+    """Check a callback that asyncio code calls. Both plain functions and coroutine functions are accepted."""
+    is_async(function, takes)
+
+
+def check_inline(function: object, takes: Sequence[str] | None = None) -> None:
+    """Check a function whose result is needed immediately, in blocking code and in asyncio.
+
+    Raises:
+        UsageError: If it is not a plain function, or as in `is_async`.
+    """
+    if is_async(function, takes):
+        raise UsageError(f"{function!r} is a coroutine function, but it would not be awaited; pass a plain function")
 
 
 def call(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a user-supplied function.
 
     Raises:
-        UsageError: If it returned an awaitable, a generator or a `contextmanager` instead of doing its work.
+        UsageError: If it returned an awaitable, a future, a generator or a `contextmanager` instead of doing its work.
     """
-    return _completed(function, function(*args, **kwargs))
+    return completed(function, function(*args, **kwargs))
 
 
 @overload
@@ -101,19 +134,34 @@ async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: 
 
 async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> object:
     """Like `call`, but an awaitable result is awaited first."""
-    result = function(*args, **kwargs)
-    return _completed(function, await result if isinstance(result, Awaitable) else result)
+    return await async_completed(function, function(*args, **kwargs))
 
 
-def _completed(function: object, result: R) -> R:
+def completed(function: object, result: R) -> R:
+    """Return the result of a call to `function`, or raise `UsageError` if it stands for work that is not done."""
     if isinstance(result, Coroutine):
         result.close()  # avoids a second report: "coroutine was never awaited"
-        raise UsageError(f"{function!r} returned a coroutine that never ran; await it, and use coord.aio")
+        raise UsageError(f"{function!r} returned a coroutine that was not awaited, so it never ran")
+    if isinstance(result, (Awaitable, Future)):
+        raise UsageError(f"{function!r} returned a future or an awaitable; it must wait for the result itself")
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
         raise UsageError(f"{function!r} returned a generator, whose body would run too late; consume it first")
     if isinstance(result, (ContextDecorator, AsyncContextDecorator)) and hasattr(result, "gen"):
         raise UsageError(f"{function!r} returned a context manager whose generator never ran; use it in a with block")
-    # Connections and pools are often awaitable too, but they are results, not pending work.
-    if isinstance(result, Awaitable) and not isinstance(result, AbstractAsyncContextManager):
-        raise UsageError(f"{function!r} returned an awaitable; await it in a coroutine function, and use coord.aio")
     return result
+
+
+async def async_completed(function: object, result: object) -> object:
+    """Like `completed`, but an awaitable result is awaited first."""
+    if isinstance(result, Awaitable):
+        result = await result
+        # Connections and pools are often awaitable too, but they are results, not pending work.
+        if _is_resource(result):
+            return result
+    return completed(function, result)
+
+
+def _is_resource(result: object) -> bool:
+    return isinstance(result, AbstractAsyncContextManager) and not isinstance(
+        result, (Coroutine, AsyncContextDecorator)
+    )

@@ -16,15 +16,16 @@ import math
 import queue
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Executor
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from coord._core import clock
 from coord._core.subtasks import calling_task
 from coord._system.clock import LONGEST_WAIT
 
-P = ParamSpec("P")
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 MAX_SLEEP: Final = LONGEST_WAIT
 """Maximum seconds a thread or task sleeps before checking the clock again."""
@@ -212,16 +213,16 @@ async def async_acquire_lock(lock: asyncio.Lock, seconds: float | None = None) -
         return False
 
 
-def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def in_thread(work: Callable[[*Ts], T], *args: *Ts, executor: Executor | None = None) -> T:
     """Call a potentially blocking function, such as a file write, in the current thread."""
-    return work(*args, **kwargs)
+    return work(*args)
 
 
-async def async_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def async_in_thread(work: Callable[[*Ts], T], *args: *Ts, executor: Executor | None = None) -> T:
     """Call a potentially blocking function in another thread, and wait for it even if the caller is cancelled."""
     # Not `asyncio.to_thread`: it would need a task, which `asyncio.run` cancels at its end while the thread still runs.
-    run = partial(contextvars.copy_context().run, work, *args, **kwargs)
-    return await shielded(asyncio.get_running_loop().run_in_executor(None, run))
+    run = partial(contextvars.copy_context().run, work, *args)
+    return await shielded(asyncio.get_running_loop().run_in_executor(executor, run))
 
 
 async def shielded(cleanup: Awaitable[T]) -> T:

@@ -69,7 +69,7 @@ class AsyncContended(Checked, Generic[A]):
         self._ttl = ttl_seconds(ttl)
         self._timeout = None if timeout is DEFAULT else timeout_seconds(timeout, None)
         if on_lost is not None:
-            async_check_callback(on_lost)
+            async_check_callback(on_lost, ["guard"])
         self._on_lost = on_lost
 
     def __repr__(self) -> str:

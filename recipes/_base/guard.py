@@ -18,6 +18,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import Executor
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
@@ -76,6 +77,7 @@ class GuardBase(Checked):
     _acquirer: object = None  # the thread or task that acquired a lock, or the owner of a reentrant lock
     _scopes: Collection[bytes] = ()  # identifies the locks that this guard holds
     _report_end: events.EmitEnd | None = None
+    _executor: Executor | None = None  # runs `to_thread`; None for the event loop's default executor
 
     def __init__(
         self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
@@ -540,10 +542,10 @@ class AsyncGuard(AsyncBlockGuard):
         Raises:
             LockLost: If ownership had been lost. The function was not called.
             NotOwner: If the guard had been released. The function was not called.
-            UsageError: If the function returns a coroutine or a generator.
+            UsageError: If the function is a coroutine function, or returns an awaitable or a generator.
         """
         self.check()
-        return await async_in_thread(lambda: call(function, *args, **kwargs))
+        return await async_in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 
     def extend(self, duration: Duration | None = None, /) -> None:
         """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.

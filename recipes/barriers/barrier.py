@@ -199,7 +199,8 @@ class AsyncBarrier(AsyncBarrierProperties):
         self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._timeout = timeout_seconds(at_least_zero(timeout), None)
         self._ttl = ttl_seconds(ttl)
-        async_check_callback(action)
+        if action is not None:
+            async_check_callback(action, [])
         self._action = action
         self._root = own_range(b"cyclic-barriers", self._key)
         self._round_key = self._root + b"/round"

@@ -153,7 +153,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         timeout: Timeout = DEFAULT,
     ) -> None:
         check_int(keep, "keep", minimum=1)
-        async_check_callback(on_change)
+        if on_change is not None:
+            async_check_callback(on_change, ["change"])
         self._keys = KeyRanges(prefix)
         self._model = model
         self._schema = schema_with_defaults(model, defaults)

@@ -532,7 +532,8 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
         # This must not refer to `self`: the background task would keep it alive.
         client, label = self._client, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
-        async_check_callback(on_release)
+        if on_release is not None:
+            async_check_callback(on_release, ["shards"])
 
         def on_lost(_shard: object) -> None:
             """Wake up `changes`."""

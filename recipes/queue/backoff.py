@@ -4,35 +4,41 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coord._core.backoff import exponential_delay, jittered
+from coord._core.callables import call, check_inline
 from coord._core.durations import Duration, seconds
 
 if TYPE_CHECKING:
-    from tenacity import RetryCallState
+    from tenacity.wait import wait_base
 
 logger = logging.getLogger("coord.queue")
 
 FIRST_DELAY_SECONDS: Final = 1.0
 MAX_DELAY_SECONDS: Final = 3600.0
 
+DelayFunction = Callable[[int, BaseException | None], Duration]
+
 
 class Backoff:
     """The `backoff` option of a queue.
 
     Raises:
-        UsageError: If it is neither None, a duration nor callable.
+        UsageError: If it is not None, a duration, a wait strategy or a plain function of two arguments.
     """
 
-    def __init__(self, option: Duration | Callable[[RetryCallState], float] | None = None) -> None:
-        self._option = option if option is None or callable(option) else seconds(option, "backoff")
+    def __init__(self, option: Duration | DelayFunction | wait_base | None = None) -> None:
+        self._option: float | DelayFunction | None = None
+        if option is not None:
+            self._option = _delay_function(option) if callable(option) else seconds(option, "backoff")
 
     def delay(self, attempts: int, error: BaseException | None) -> float:
         """Return the seconds to wait after the given number of attempts. `error` is None after a `nack`."""
         if callable(self._option):
             try:
-                return seconds(self._option(_retry_state(attempts, error)), "the result of backoff")
+                return seconds(call(self._option, attempts, error), "the result of backoff")
             except Exception:
                 logger.exception("the backoff strategy %r failed; using the default delay", self._option)
         elif self._option is not None:
@@ -40,7 +46,16 @@ class Backoff:
         return jittered(exponential_delay(attempts, FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS))
 
 
-def _retry_state(attempts: int, error: BaseException | None) -> RetryCallState:
+def _delay_function(option: DelayFunction | wait_base) -> DelayFunction:
+    from tenacity.wait import wait_base  # deferred: tenacity imports Tornado if that is installed
+
+    if isinstance(option, wait_base):
+        return partial(_ask_strategy, option)
+    check_inline(option, ["attempts", "error"])
+    return option
+
+
+def _ask_strategy(strategy: wait_base, attempts: int, error: BaseException | None) -> float:
     from tenacity import RetryCallState, Retrying
 
     state = RetryCallState(Retrying(), None, (), {})
@@ -49,4 +64,4 @@ def _retry_state(attempts: int, error: BaseException | None) -> RetryCallState:
         state.set_result(None)
     else:
         state.set_exception((type(error), error, error.__traceback__))
-    return state
+    return strategy(state)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic
 
 from coord._core.backend import Backend
-from coord._core.callables import async_check_callback
+from coord._core.callables import async_check_callback, async_check_function
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
@@ -39,7 +39,7 @@ from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
 from coord.recipes.queue.worker import AsyncWorker
 
 if TYPE_CHECKING:
-    from tenacity import RetryCallState
+    from tenacity.wait import wait_base
 
 logger = logging.getLogger("coord.queue")
 
@@ -59,9 +59,10 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
-        backoff: How long a failed job waits: a duration, or one of tenacity's wait strategies. By default the delay
-            doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps
-            strict order.
+        backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
+            ``(attempts, error)`` that returns a duration; `error` is None after a `nack`. By default the delay doubles
+            from one second to an hour, and jitter shortens it by up to half. With 0, a single consumer keeps strict
+            order.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
@@ -92,7 +93,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         maxsize: int = 0,
         visibility_timeout: Duration | None = None,
         max_attempts: int | None = 20,
-        backoff: Duration | Callable[[RetryCallState], float] | None = None,
+        backoff: Duration | Callable[[int, BaseException | None], Duration] | wait_base | None = None,
         dedup_window: Duration = 300,
         gate: QueueGate | None = None,
         ttl: Duration = 10,
@@ -111,7 +112,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             raise UsageError(f"gate must be a QueueGate, got {type(gate).__name__}")
         if gate is not None and gate.task is None and 0 < maxsize < (gate.count or 0):
             raise UsageError(f"the gate would never open: it waits for {gate.count} jobs, but maxsize is {maxsize}")
-        async_check_callback(on_lost)
+        if on_lost is not None:
+            async_check_callback(on_lost, ["job"])
         self._on_lost = on_lost
         self._backoff = Backoff(backoff)
         self._model = None if model is None else ItemModel(model)
@@ -195,7 +197,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         return ids
 
     def consume(
-        self, handler: Callable[[AsyncJob[ItemT]], object], *, concurrency: int = 1, grace: Duration = 25
+        self, handler: Callable[[AsyncJob[ItemT]], Awaitable[object]], *, concurrency: int = 1, grace: Duration = 25
     ) -> AsyncWorker:
         """Return a worker that calls `handler` with each job: ``await queue.consume(send, concurrency=4).run()``.
 
@@ -203,16 +205,16 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         it raises, the error is logged and the job is retried. The worker continues through server outages.
 
         Args:
-            handler: A function, which runs in a thread. With `coord.aio`, it may also be a coroutine function.
+            handler: In blocking code, a plain function, which runs in a thread. In asyncio, a coroutine function or a
+                `functools.partial` of one. It can run blocking code with ``job.to_thread``, for which the worker has
+                `concurrency` threads.
             concurrency: How many jobs are processed at the same time.
             grace: How long running jobs may take to finish once the worker is stopped.
 
         Raises:
             UsageError: If an argument is invalid.
         """
-        if not callable(handler):
-            raise UsageError(f"{handler!r} is not a function")
-        async_check_callback(handler)
+        async_check_function(handler, ["job"])
         check_int(concurrency, "concurrency", minimum=1)
         return AsyncWorker(self._client, self.name, self._taker, handler, concurrency, seconds(grace, "grace"))
 

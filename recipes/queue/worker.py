@@ -12,13 +12,12 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent import futures
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, call, is_async
+from coord._core.callables import async_call, call
 from coord._core.misuse import Checked
 from coord._core.signals import BeforeSigterm, exit_on_sigterm
 from coord._core.waiting import join, shielded
@@ -113,7 +112,7 @@ class AsyncWorker(_WorkerBase):
         """Work in the background, and return a handle that can stop the worker.
 
         Stopping the handle or closing the client waits up to `grace` for running handlers, then cancels them. A
-        handler in a thread cannot be cancelled, so it keeps its job until it returns.
+        handler inside ``job.to_thread`` keeps its job until the function returns, because a thread cannot be cancelled.
 
         Raises:
             ClosedError: If the client was closed.
@@ -142,23 +141,23 @@ class AsyncWorker(_WorkerBase):
         await asyncio.sleep(0)  # lets a forwarded SIGTERM end the program
 
     async def _work(self, tasks: set[asyncio.Task[None]], backend: Backend) -> None:
-        take, handler = self._taker(backend), self._handler
+        take = self._taker(backend)
+        # The default executor may have fewer threads than the worker has slots, and asyncio needs it to resolve names.
         pool = futures.ThreadPoolExecutor(self._concurrency, f"coord-consume {self._queue}")
-        if not is_async(handler):
-            handler = partial(_call_in_thread, pool, handler)
         try:
             while True:
                 while len(tasks) >= self._concurrency:
                     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                tasks.add(task := asyncio.create_task(self._process(handler, await take())))
+                tasks.add(task := asyncio.create_task(self._process(await take(), pool)))
                 task.add_done_callback(tasks.discard)
         finally:
             await shielded(self._finish(tasks, pool))  # a second stop must not cut the grace period short
 
-    async def _process(self, handler: Callable[[Any], object], job: Any) -> None:
+    async def _process(self, job: Any, pool: futures.Executor) -> None:
+        job._executor = pool
         try:
             async with job:
-                await async_call(handler, job)
+                await async_call(self._handler, job)
         except KeyboardInterrupt:
             raise
         except asyncio.CancelledError:
@@ -177,14 +176,3 @@ class AsyncWorker(_WorkerBase):
                 await asyncio.wait(tasks)
         finally:
             pool.shutdown(wait=False)
-
-
-async def _call_in_thread(pool: futures.Executor, handler: Callable[[Any], object], job: Any) -> None:
-    """Call a plain function. A cancellation cannot stop it, so it is ignored and the function's outcome counts."""
-    work = pool.submit(contextvars.copy_context().run, lambda: call(handler, job))
-    done, loop = asyncio.Event(), asyncio.get_running_loop()
-    work.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
-    while not work.done():
-        with suppress(asyncio.CancelledError):
-            await done.wait()
-    work.result()

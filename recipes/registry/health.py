@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
 from coord._core.backend import Backend
-from coord._core.callables import is_async
+from coord._core.callables import async_completed, completed, is_async
 from coord._core.durations import Duration, seconds
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, CheckFailed, UsageError
@@ -56,11 +56,7 @@ def make_check(
     if not 0 < limit <= period:
         raise UsageError(f"check_timeout must be above 0 and at most check_every ({period:g} s), got {timeout!r}")
     check_int(failures, "check_failures", minimum=1)
-    if call is None:
-        return None
-    if not callable(call):
-        raise UsageError(f"check must be a function without arguments, got {call!r}")
-    return Check(call, period, limit, failures)
+    return None if call is None else Check(call, period, limit, failures)
 
 
 class CheckRun:
@@ -133,18 +129,16 @@ class HealthChecker:
 
     def _call(self, run: CheckRun) -> None:
         try:
-            answer = self._check.call()
+            self._returned(run, self._check.call())
         except Exception as error:  # noqa: BLE001 - any error of the function is the result of the check
             self._ended(run, error)
         except BaseException as error:
             self._ended(run, CheckFailed(f"the check raised {error!r}"))
             raise
-        else:
-            self._returned(run, answer)
 
     def _returned(self, run: CheckRun, answer: object) -> None:
         """Handle the return value of a check that ran in a thread."""
-        self._ended(run, failure_of(answer))
+        self._ended(run, failure_of(completed(self._check.call, answer)))
 
     def _abandon(self, run: CheckRun) -> None:
         """Cancel a call whose result is no longer needed, where that is possible. A thread cannot be cancelled."""
@@ -194,14 +188,14 @@ class AsyncHealthChecker(HealthChecker):
             super()._begin(run)
 
     def _returned(self, run: CheckRun, answer: object) -> None:
-        if not isinstance(answer, Coroutine):
+        if not isinstance(answer, Awaitable):
             super()._returned(run, answer)
             return
         # For example a lambda that calls a coroutine function.
         try:
             self._loop.call_soon_threadsafe(self._start_task, run, lambda: answer)
         except RuntimeError:
-            answer.close()  # the event loop was closed
+            super()._returned(run, answer)  # the event loop was closed, so the check fails
 
     def _start_task(self, run: CheckRun, call: Callable[[], Awaitable[object]]) -> None:
         run.task = asyncio.create_task(self._await(run, call), name=f"coord-check {self._label}")
@@ -209,7 +203,7 @@ class AsyncHealthChecker(HealthChecker):
     async def _await(self, run: CheckRun, call: Callable[[], Awaitable[object]]) -> None:
         error: Exception | None = CheckFailed("the check was cancelled")
         try:
-            error = failure_of(await call())
+            error = failure_of(await async_completed(self._check.call, call()))
         except Exception as raised:  # noqa: BLE001 - any error of the function is the result of the check
             error = raised
         finally:
@@ -225,7 +219,4 @@ def failure_of(answer: object) -> CheckFailed | None:
 
     Only False counts as a failure, because many checks return None and raise on error.
     """
-    if isinstance(answer, Coroutine):
-        answer.close()
-        return CheckFailed("the check returned a coroutine; use coord.aio to register an async check")
     return CheckFailed("the check returned False") if answer is False else None

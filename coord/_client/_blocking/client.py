@@ -411,7 +411,7 @@ class Client(ClientBase, Recipes):
             UsageError: If a blocking client is given a coroutine function.
             ClosedError: If the client was closed.
         """
-        check_callback(callback)
+        check_callback(callback, ["health"])
         notify = partial(call_in_subtask, callback)
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 

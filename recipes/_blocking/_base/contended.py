@@ -44,7 +44,7 @@ class Contended(Checked, Generic[A]):
         self._ttl = ttl_seconds(ttl)
         self._timeout = None if timeout is DEFAULT else timeout_seconds(timeout, None)
         if on_lost is not None:
-            check_callback(on_lost)
+            check_callback(on_lost, ["guard"])
         self._on_lost = on_lost
 
     def __repr__(self) -> str:

@@ -77,10 +77,10 @@ class Guard(BlockGuard):
         Raises:
             LockLost: If ownership had been lost. The function was not called.
             NotOwner: If the guard had been released. The function was not called.
-            UsageError: If the function returns a coroutine or a generator.
+            UsageError: If the function is a coroutine function, or returns an awaitable or a generator.
         """
         self.check()
-        return in_thread(lambda: call(function, *args, **kwargs))
+        return in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 
     def extend(self, duration: Duration | None = None, /) -> None:
         """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.

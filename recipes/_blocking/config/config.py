@@ -136,7 +136,8 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         timeout: Timeout = DEFAULT,
     ) -> None:
         check_int(keep, "keep", minimum=1)
-        check_callback(on_change)
+        if on_change is not None:
+            check_callback(on_change, ["change"])
         self._keys = KeyRanges(prefix)
         self._model = model
         self._schema = schema_with_defaults(model, defaults)

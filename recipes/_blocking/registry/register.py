@@ -92,10 +92,10 @@ class Registration(Ephemeral[Instance]):
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
         instance = replace(instance, _ttl=ttl_seconds(ttl))
         checked = make_check(check, check_every, check_timeout, check_failures)
-        check_callback(check)
         self._checker: HealthChecker | None = None
         self._check_task: Background | None = None
         if checked is not None:
+            check_callback(check, [])
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
         super().__init__(client, instance, f"the registration of {service!r}", ttl, timeout)

@@ -162,18 +162,24 @@ def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kin
             f.do(in_loop(function) if kind == "asyncio" else run(f.client, function))
 
         for function in lazy:
-            with pytest.raises(UsageError, match=r"generator|coroutine"):
+            with pytest.raises(UsageError, match=r"generator|coroutine|awaitable"):
                 attempt(function)
         attempt(Job() if kind == "asyncio" else lambda *_: ran.append(True))
     assert ran == [True]
 
 
-def test_an_awaitable_connection_is_a_result() -> None:
+def test_an_awaitable_connection_is_a_result_once_it_was_awaited() -> None:
     class Connection(Pending, contextlib.AsyncExitStack):
         pass
 
-    with coord.connect("memory://") as client:
-        assert isinstance(client.synchronized("x")(lambda: Connection())(), Connection)
+    async def connect() -> Connection:
+        return Connection()
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            assert isinstance(await client.lock("x")(connect)(), Connection)
+
+    asyncio.run(main())
 
 
 def test_leader_only_passes_the_guard_after_self(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -129,7 +129,7 @@ def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandb
     [
         ("30s", [30, 30]),
         (tenacity.wait_incrementing(5, 10), [5, 15]),
-        (lambda state: 7 * isinstance(state.outcome.exception(), KeyError), [7, 7]),
+        (lambda attempts, error: 7 * attempts * isinstance(error, KeyError), [7, 14]),
     ],
 )
 def test_the_backoff_can_be_chosen(sandbox: Sandbox, backoff: Any, expected: list[float]) -> None:
@@ -137,7 +137,7 @@ def test_the_backoff_can_be_chosen(sandbox: Sandbox, backoff: Any, expected: lis
 
 
 def test_a_nack_backs_off_even_if_the_strategy_fails(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
-    mail = mail_queue(sandbox, "x", backoff=lambda state: 1 / 0)
+    mail = mail_queue(sandbox, "x", backoff=lambda attempts, error: 1 / 0)
     mail.take().nack()
     assert mail.depth().delayed == 1
     assert "ZeroDivisionError" in caplog.text

@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
 
@@ -48,15 +49,14 @@ def test_a_worker_outlives_its_handlers_failures(client: coord.Client, caplog: p
     assert (worker.error, caplog.text.count("KeyError: 'no luck'")) == (None, 2)
 
 
-@pytest.mark.parametrize(("handler", "dead"), [(async_misbehave, 3), (misbehave, 2)])
-def test_so_does_an_asyncio_worker(handler: Any, dead: int) -> None:
+def test_so_does_an_asyncio_worker() -> None:
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
             mail = client.queue("mail", max_attempts=2, backoff=0)
             await mail.put_many(["exit", "fail", "cancel", "fine"])
-            worker = mail.consume(handler).start()
+            worker = mail.consume(async_misbehave).start()
             await mail.join(PATIENCE)
-            assert (len(await mail.dead()), worker.running, await worker.stop()) == (dead, True, True)
+            assert (len(await mail.dead()), worker.running, await worker.stop()) == (3, True, True)
 
     asyncio.run(main())
 
@@ -124,7 +124,8 @@ def test_a_handler_can_stop_its_worker(client: coord.Client) -> None:
 
 
 @pytest.mark.parametrize(
-    ("threaded", "grace", "left"), [(False, PATIENCE, [b"2"]), (False, 0, [b"0", b"1", b"2"]), (True, 0, [b"2"])]
+    ("threaded", "grace", "left"),
+    [(False, PATIENCE, [b"2"]), (False, 0, [b"0", b"1", b"2"]), (True, 0, [b"0", b"1", b"2"])],
 )
 def test_only_coroutines_are_cancelled_after_the_grace_period(threaded: bool, grace: float, left: list[bytes]) -> None:
     go_on, started = threading.Event(), list[object]()
@@ -133,16 +134,16 @@ def test_only_coroutines_are_cancelled_after_the_grace_period(threaded: bool, gr
         started.append(job)
         go_on.wait(PATIENCE)
 
-    async def in_a_task(job: object) -> None:
-        await asyncio.to_thread(in_a_thread, job)
+    async def handle(job: coord.aio.Job) -> None:
+        await (job.to_thread(in_a_thread, job) if threaded else asyncio.to_thread(in_a_thread, job))
 
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
             mail = client.queue("mail", max_attempts=1)
             await mail.put_many(range(3))
-            worker = mail.consume(in_a_thread if threaded else in_a_task, concurrency=2, grace=grace).start()
+            worker = mail.consume(handle, concurrency=2, grace=grace).start()
             await asyncio.to_thread(until, lambda: len(started) == 2, "two jobs run")
-            if len(left) == 3:
+            if not threaded and not grace:
                 assert await worker.stop(timeout=PATIENCE)
             else:
                 assert (await worker.stop(timeout=0.05), await worker.stop(timeout=0.05)) == (False, False)
@@ -151,6 +152,26 @@ def test_only_coroutines_are_cancelled_after_the_grace_period(threaded: bool, gr
             await worker.wait(timeout=PATIENCE)
             assert [(job.value, job.attempts) for job in (await mail.waiting()).jobs] == [(each, 0) for each in left]
             assert (await mail.depth()).total == len(left)
+
+    asyncio.run(main())
+
+
+def test_every_slot_has_a_thread_whatever_the_default_executor() -> None:
+    together = threading.Barrier(4, timeout=PATIENCE)
+
+    async def handle(job: coord.aio.Job) -> None:
+        await job.to_thread(together.wait)
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put_many(range(8))
+            mail.consume(handle, concurrency=4).start()
+            await mail.join(PATIENCE)
+            assert not await mail.dead()
+            with pytest.raises(coord.UsageError, match=r"functools\.partial.*job\.to_thread"):
+                mail.consume(lambda job: handle(job))
 
     asyncio.run(main())
 

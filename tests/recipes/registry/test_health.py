@@ -48,10 +48,7 @@ def test_results_that_pass(answer: object) -> None:
 
 
 def test_results_that_fail() -> None:
-    async def check() -> None: ...
-
     assert isinstance(failure_of(False), CheckFailed)
-    assert "returned a coroutine" in str(failure_of(check()))
 
 
 @pytest.mark.parametrize(
@@ -64,7 +61,6 @@ def test_results_that_fail() -> None:
         (bool, 1, 1, 0),
         (bool, 1, 1, True),
         (bool, 1, 1, 1.5),
-        ("http://a/health", 10, 5, 3),
         (bool, "10", 5, 3),
     ],
 )
