@@ -93,10 +93,9 @@ if TYPE_CHECKING:
     from coord.recipes.barriers.event import AsyncEvent
     from coord.recipes.barriers.latch import AsyncLatch
     from coord.recipes.cache import AsyncKeyCache, CacheChange
-    from coord.recipes.config.config import AsyncConfig, Labels
+    from coord.recipes.config.config import AsyncConfig
     from coord.recipes.config.history import ConfigDifference, HistoryEntry, StoredConfig
     from coord.recipes.config.reports import ConfigStatus, ProcessStatus
-    from coord.recipes.config.rollout import Rollout
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import (
@@ -271,7 +270,6 @@ if TYPE_CHECKING:
         "KeyCache",
         "KeyValue",
         "KeyspaceHash",
-        "Labels",
         "Latch",
         "Layout",
         "Leader",
@@ -334,7 +332,6 @@ if TYPE_CHECKING:
         "Reporter",
         "RoleReport",
         "RoleTransition",
-        "Rollout",
         "RunOutcome",
         "ScheduledFunction",
         "Semaphore",

@@ -1,4 +1,4 @@
-"""coord config: read and change a configuration, show its history, and manage rollouts.
+"""coord config: read and change a configuration, and show its history.
 
 The command does not have the applications' models. It checks values against the schemas that they publish.
 """
@@ -23,7 +23,6 @@ from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Group
 from coord.errors import ConfigInvalid
 from coord.recipes.config.history import ConfigDifference, text_differences
-from coord.recipes.config.rollout import without_rollout
 from coord.recipes.config.sources import load_file
 from coord.recipes.config.update import apply_texts
 
@@ -132,9 +131,9 @@ def status(options: Options, prefix: str) -> None:
 )
 @click.pass_obj
 def export(options: Options, prefix: str, file_format: config_files.FileFormat) -> None:
-    """Print the stored fields as YAML, JSON or TOML. A rollout in progress is not included."""
+    """Print the stored fields as YAML, JSON or TOML."""
     with _config(options, prefix) as config:
-        texts = without_rollout(config.stored().texts)
+        texts = config.stored().texts
     output.raw(config_files.dump(texts, "json" if options.json else file_format).encode())
 
 
@@ -156,7 +155,7 @@ def apply(
         raise click.UsageError(f"{file} is empty, so --prune would delete every field")
     with _config(options, prefix, keep, author) as config:
         stored = config.stored()
-        before = without_rollout(stored.texts)
+        before = stored.texts
         changes = (dict.fromkeys(before) if prune else {}) | config_files.texts_of(document, before)
         differences = text_differences(before, apply_texts(before, changes))
         _check(config, {each.field: each.after for each in differences}, force=force)
@@ -226,57 +225,6 @@ def rollback(options: Options, prefix: str, revision: int, force: bool, keep: in
     with _config(options, prefix, keep, author) as config:
         _check(config, {each.field: each.before for each in config.diff(revision)}, force=force)
         _report(options, config.rollback(revision, timeout=options.timeout))
-
-
-@app.command(example="coord config rollout /app/ level=trace --percent 10")
-@_prefix_argument
-@click.argument("fields", nargs=-1, help="FIELD=VALUE; if omitted, change the target of the current rollout.")
-@click.option("--percent", type=click.FloatRange(min=0, max=100), help="Percentage of the processes.")
-@click.option("--label", multiple=True, help="NAME=VALUE. Only processes with all these labels. Can be repeated.")
-@_keep_option
-@_author_option
-@click.pass_obj
-def rollout(
-    options: Options,
-    prefix: str,
-    fields: tuple[str, ...],
-    percent: float | None,
-    label: tuple[str, ...],
-    keep: int,
-    author: str | None,
-) -> None:
-    """Change fields for a subset of the processes. Use promote to apply the change to all."""
-    if percent is None and not label:
-        raise click.UsageError("select the processes with --percent, --label, or both")
-    texts = dict(_pair(word) for word in fields) or None
-    labels = dict(_pair(word) for word in label) if label else None
-    with _config(options, prefix, keep, author) as config:
-        _report(
-            options,
-            config.rollout(texts, percent=percent, labels=labels, raw=True, timeout=options.timeout),
-        )
-
-
-@app.command(example="coord config promote /app/")
-@_prefix_argument
-@_keep_option
-@_author_option
-@click.pass_obj
-def promote(options: Options, prefix: str, keep: int, author: str | None) -> None:
-    """Apply the current rollout to all processes."""
-    with _config(options, prefix, keep, author) as config:
-        _report(options, config.promote(timeout=options.timeout))
-
-
-@app.command(example="coord config abort /app/")
-@_prefix_argument
-@_keep_option
-@_author_option
-@click.pass_obj
-def abort(options: Options, prefix: str, keep: int, author: str | None) -> None:
-    """Cancel the current rollout."""
-    with _config(options, prefix, keep, author) as config:
-        _report(options, config.abort(timeout=options.timeout))
 
 
 @contextmanager

@@ -17,7 +17,6 @@ from coord.cli.options import Options
 from coord.cli.parsing import Command
 from coord.errors import CoordError
 from coord.recipes.config.keys import KeyRanges
-from coord.recipes.config.rollout import this_process, visible_texts
 
 if TYPE_CHECKING:
     from coord.recipes._blocking.cache import KeyCache
@@ -47,7 +46,7 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
 
 
 def fields(prefix: str, cache: KeyCache) -> dict[str, str]:
-    """Return the raw values of a configuration by path, as a process on this host sees them.
+    """Return the raw values of a configuration by path.
 
     Args:
         prefix: Prefix of the configuration.
@@ -56,7 +55,7 @@ def fields(prefix: str, cache: KeyCache) -> dict[str, str]:
     Raises:
         CoordError: If the cache has stopped updating.
     """
-    return visible_texts(this_process(None, None), KeyRanges(prefix).field_texts(cache.snapshot.values()))
+    return KeyRanges(prefix).field_texts(cache.snapshot.values())
 
 
 def _variables(prefix: str, cache: KeyCache) -> dict[str, str]:

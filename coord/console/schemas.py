@@ -43,7 +43,7 @@ class SchemaIndex:
     def is_secret(self, key: bytes) -> bool:
         """Return whether any schema marks the value of a key, or a part of it, as secret."""
         if key.startswith(_HISTORY):  # an entry contains all fields
-            key = _prefix_in(key, _HISTORY) + b"/rollout"
+            key = _prefix_in(key, _HISTORY)
         return any(_has_secret(field) for field in self._fields(key))
 
     def is_plain(self, key: bytes, text: str) -> bool:
@@ -65,8 +65,8 @@ def _prefix_in(key: bytes, root: bytes) -> bytes:
 
 
 def _field(schema: Any, path: str) -> Any:
-    """Return the schema of a field, or of the secret that contains it. A rollout can contain any field."""
-    for name in () if path == "/rollout" else path.split("/"):
+    """Return the schema of a field, or of the secret that contains it. An empty path means all fields."""
+    for name in path.split("/") if path else ():
         if not schema or schema.get("writeOnly"):
             break
         if "anyOf" in schema and schema["anyOf"][1:] != [{"type": "null"}]:

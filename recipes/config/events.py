@@ -19,7 +19,6 @@ from coord.recipes._base.events import (
 )
 from coord.recipes._base.keys import looks_like_contender
 from coord.recipes.config.history import parse_entry
-from coord.recipes.config.keys import ROLLOUT_PATH
 from coord.recipes.config.reports import REPORTS, parse_report
 
 _ENTRIES: Final = b"config"
@@ -106,4 +105,4 @@ def _change(revision: int, item: KeyValue) -> HistoryEvent | None:
 
 
 def _list(paths: Iterable[str]) -> str:
-    return ", ".join("the rollout" if path == ROLLOUT_PATH else path for path in paths) or "nothing"
+    return ", ".join(paths) or "nothing"

@@ -27,7 +27,7 @@ class StoredConfig:
 
     Attributes:
         revision: The revision at which they were read.
-        texts: The raw value of each field, by path. A rollout in progress has the path "/rollout".
+        texts: The raw value of each field, by path.
     """
 
     revision: int
@@ -93,7 +93,8 @@ def parse_entry(item: KeyValue) -> HistoryEntry | None:
     if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
         return None
     revision = int(facts.get("found", 0)) or item.mod_revision
-    return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), dict(texts))
+    fields = {path: text for path, text in texts.items() if all(path.split("/"))}  # 1.0.0rc2 also stored "/rollout"
+    return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), fields)
 
 
 @none_if_invalid

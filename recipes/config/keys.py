@@ -11,9 +11,6 @@ from coord.errors import UsageError
 from coord.recipes._base.keys import all_of, is_reserved, own_range
 from coord.recipes._base.records import none_if_invalid
 
-ROLLOUT_PATH: Final = "/rollout"
-"""The path under which a staged rollout is stored. It cannot collide with a field, whose path has no empty segment."""
-
 _DIGITS: Final = 16
 
 
@@ -49,12 +46,12 @@ class KeyRanges:
 
     @none_if_invalid
     def field_path(self, key: bytes) -> str | None:
-        """Return the path of the field with this key, `ROLLOUT_PATH` for the rollout, or None for any other key."""
+        """Return the path of the field with this key, or None for any other key."""
         path = key.removeprefix(self.prefix).decode()
-        return path if path == ROLLOUT_PATH or all(path.split("/")) else None
+        return path if all(path.split("/")) else None
 
     def field_texts(self, items: Iterable[KeyValue]) -> dict[str, str]:
-        """Return the raw values by path, including the rollout.
+        """Return the raw values by path.
 
         A key with a lease is not a field. It belongs to a lock, an election or a service, and a rollback would restore
         it without its lease. Invalid UTF-8 is preserved here and rejected by the model.

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from coord.errors import ConfigInvalid, UsageError
 from coord.recipes._base.names import check_text
-from coord.recipes.config.rollout import without_rollout
 from coord.recipes.config.schema import (
     UNTYPED,
     OnUnknownField,
@@ -74,7 +73,7 @@ class Layers:
     _on_unknown: OnUnknownField
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
-        """Build the model instance from the stored values on top of the layers, ignoring any rollout.
+        """Build the model instance from the stored values on top of the layers.
 
         Raises:
             ConfigInvalid: If the values do not match the model.
@@ -98,7 +97,7 @@ class Layers:
 
     def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the value and the source of each field, by path."""
-        stored = Layer(STORED_ORIGIN, decode_fields(without_rollout(texts), self.schema, self._on_unknown))
+        stored = Layer(STORED_ORIGIN, decode_fields(texts, self.schema, self._on_unknown))
         values, origins = _stack((*self._below, stored), self.schema)
         if defaults := _enclosing_defaults(values, self.schema):
             values, origins = _stack((*defaults, *self._below, stored), self.schema)

@@ -14,8 +14,7 @@ from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid, ConfigLost
 from coord.recipes._base.mirror import DiffMirror
 from coord.recipes.config.history import ConfigDifference
-from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
-from coord.recipes.config.rollout import Process, Rollout, parse_rollout, visible_texts
+from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 from coord.recipes.config.sources import Layers
 from coord.recipes.config.update import clear_path
 
@@ -51,14 +50,13 @@ class ConfigState(Generic[T]):
     Attributes:
         value: The latest valid value; undefined while `valid` is False.
         valid: Whether a valid state has been seen.
-        texts: The raw values behind `value`, by path, including any that are staged for this process.
+        texts: The raw values behind `value`, by path.
         origins: The source of each field.
         revision: The revision at which `value` was observed.
         items: The latest stored keys, valid or not.
         stored_revision: The revision at which `items` were observed.
         error: Why `items` are invalid and were not applied; None if they are valid.
         stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
-        rollout: The rollout in progress, whether or not it includes this process.
         kept: The raw values that the store has lost and that have not been stored again, by path.
     """
 
@@ -71,7 +69,6 @@ class ConfigState(Generic[T]):
     stored_revision: int
     error: ConfigInvalid | None = None
     stale: bool = False
-    rollout: Rollout | None = None
     kept: Texts = field(default_factory=dict)
 
 
@@ -96,10 +93,9 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
 
     _reports_every_revision = True  # a writer waits for its revision even if the change is invisible to it
 
-    def __init__(self, backend: Backend, keys: KeyRanges, layers: Layers, process: Process) -> None:
+    def __init__(self, backend: Backend, keys: KeyRanges, layers: Layers) -> None:
         super().__init__(backend, keys.prefix, keys.end, "a configuration")
         self._layers = layers
-        self._process = process
         self._keys = keys
         nothing: Any = None
         self.snapshot: ConfigState[T] = ConfigState(nothing, False, {}, {}, 0, {}, 0)
@@ -134,27 +130,19 @@ class ConfigMirror(DiffMirror[ConfigChange[T]]):
         before = self.snapshot
         stored = self._keys.field_texts(items.values())
         kept = _still_kept(kept, stored)
-        texts, rollout = visible_texts(self._process, {**kept, **stored}), parse_rollout(stored.get(ROLLOUT_PATH))
-        if rollout is None and ROLLOUT_PATH in stored:
-            rollout_key = self._keys.field_key(ROLLOUT_PATH)
-            if before.stored_revision < items[rollout_key].mod_revision:
-                logger.error("the value of %r is not a valid rollout and is ignored", rollout_key)
+        texts = {**kept, **stored}
         try:
             with fork.blocked():  # a child forked during validation could deadlock in pydantic-core
                 built = self._layers.build(texts)
         except ConfigInvalid as error:
             refusal = ConfigInvalid(str(error), revision=revision)
             refusal.__cause__ = error.__cause__
-            self.snapshot = replace(
-                before, items=items, stored_revision=revision, error=refusal, rollout=rollout, kept=kept
-            )
+            self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, kept=kept)
             if before.error is None or str(before.error) != str(error):
                 prefix = self._keys.prefix.decode(errors="replace")
                 logger.error("the configuration %r is invalid and was not applied: %s", prefix, error)
         else:
-            self.snapshot = ConfigState(
-                built.value, True, texts, built.origins, revision, items, revision, rollout=rollout, kept=kept
-            )
+            self.snapshot = ConfigState(built.value, True, texts, built.origins, revision, items, revision, kept=kept)
         return self.diff(before, self.snapshot)
 
     def restore(self, state: Any, revision: int) -> None:

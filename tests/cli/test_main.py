@@ -52,12 +52,6 @@ def test_invalid_values_exit_with_2(capsys, words):
     assert err.splitlines()[-1].startswith("Error: ")
 
 
-def test_rollout_without_a_target_names_the_options(capsys):
-    code, _, err = run(capsys, "config", "rollout", "/app/", "level=trace")
-    assert code == 2
-    assert "--percent, --label, or both" in err
-
-
 def test_help_describes_each_command_in_a_complete_sentence(capsys):
     code, out, _ = run(capsys, "--help")
     assert code == 0

@@ -165,20 +165,19 @@ def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_p
     assert client.config("/app/").stored().texts == {"limits": '{"/api/orders":5}'}
 
 
-def test_apply_deletes_only_with_prune_and_keeps_the_rollout(cli, client, tmp_path):
+def test_apply_deletes_only_with_prune(cli, client, tmp_path):
     config, file = client.config("/app/"), tmp_path / "app.yaml"
     config.update_stored({"old": "1"})
-    config.rollout({"old": "2"}, percent=10, raw=True)
     file.write_text("db: {port: 5432}")
     apply = partial(cli, "config", "apply", "/app/", str(file))
     assert apply("--prune", "--dry-run")[1] == "+db/port=5432\n-old=1\n"
-    assert set(config.stored().texts) == {"old", "/rollout"}
+    assert set(config.stored().texts) == {"old"}
     apply()
-    assert set(config.stored().texts) == {"old", "db/port", "/rollout"}
+    assert set(config.stored().texts) == {"old", "db/port"}
     apply("--prune")
     file.write_text("")
     assert apply("--prune")[0] == 2
-    assert set(config.stored().texts) == {"db/port", "/rollout"}
+    assert set(config.stored().texts) == {"db/port"}
 
 
 def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):

@@ -165,22 +165,3 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
     client.put(report.key, report.value)
     code, _, reported = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
     assert (code, "timed out waiting for" in reported, "no schema is published" in reported) == (1, True, True)
-
-
-def test_a_staged_roll_out(run: Run, client: coord.Client) -> None:
-    run("set", "/app/", "level=1")
-    assert run("promote", "/app/")[0] == 1, "there is none"
-    assert run("rollout", "/app/", "level=2")[0] != 0, "for whom?"
-    assert run("rollout", "/app/", "level=2", "--label", "zone=a", "--percent", "50")[0] == 0
-    with client.config("/app/", labels={"zone": "a"}) as config:
-        staged = config.staged
-        assert staged is not None
-        assert (staged.percent, staged.labels, staged.fields) == (50, {"zone": "a"}, {"level": "2"})
-        assert run("rollout", "/app/", "--percent", "100")[0] == 0
-        until(lambda: config.current == {"level": 2}, "it is among them")
-        code, text, _ = run("promote", "/app/")
-        assert (code, "changed level" in text) == (0, True)
-    assert run("get", "/app/") == (0, "level=2\n", "")
-    run("rollout", "/app/", "level=3", "--percent", "1")
-    assert run("abort", "/app/")[0] == 0
-    assert run("get", "/app/") == (0, "level=2\n", "")

@@ -64,8 +64,6 @@ def url(name: str) -> Iterator[str]:
 def populate(client: coord.Client, name: str, stack: ExitStack) -> None:
     """Create the objects and files that the examples mention."""
     client.config("/app/").update_stored({"level": "info"})  # revision 2
-    if name in ("config promote", "config abort"):
-        client.config("/app/").rollout({"level": "debug"}, percent=10, raw=True)
     client.put("/shop/apples", "12")
     client.queue("mail").put("hello")
     client.drains("orders").add("127.0.0.1:8080", reason="upgrade")

@@ -13,7 +13,6 @@ from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.owner import parse_owner
 from coord.recipes.config.history import ChangeMetadata, is_written_by, parse_entry
-from coord.recipes.config.rollout import parse_rollout
 from coord.recipes.config.schema import json_or_text
 from coord.recipes.jobs import progress as part
 from coord.recipes.jobs import progress as status
@@ -71,7 +70,6 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], dict[str, Any]]] = {
         lambda value: (parse_entry(item(b"x", value)), is_written_by(item(b"x", value), ChangeMetadata("a", "b", 1.0))),
         {"id": "a", "time": 1.0, "author": "x", "changed": [], "state": {}, "found": 3},
     ),
-    "rollout": (lambda value: parse_rollout(text(value)), {"id": "a", "percent": 5, "labels": {}, "fields": {}}),
     "field": (lambda value: json_or_text(text(value)), {"a": 1}),
     "owner": (parse_owner, {"host": "h", "pid": 1, "task": "t", "since": 1.5, "client": "c"}),
 }

@@ -25,8 +25,6 @@ def test_shared_results_are_read_only(coord_client: Any) -> None:
         coord_client.party("workers").join(metadata={"a": "b"}) as membership,
         coord_client.config("/app/", Settings) as config,
     ):
-        config.rollout({"tags": {"b"}}, labels={"zone": "a"})
-        assert config.staged is not None
         shared: list[Any] = [
             registration.instance.metadata,
             view.pick().metadata,
@@ -34,8 +32,6 @@ def test_shared_results_are_read_only(coord_client: Any) -> None:
             config.current.tags,
             config.current.limits,
             config.current.limits["a"].backends,
-            config.staged.labels,
-            config.staged.fields,
         ]
         for container in shared:
             with pytest.raises(TypeError, match="read-only"):

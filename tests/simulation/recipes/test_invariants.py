@@ -73,7 +73,6 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         "one writer": config.Shape(writers=1, changes=2, strangers=()),
         "two writers": config.Shape(writers=2, changes=1, strangers=(), hold=0.0, keep=2),
         "a stranger and a rollback": config.Shape(writers=1, changes=1, rollbacks=True, strangers=("500",), hold=0.0),
-        "a rollout": config.Shape(writers=0, rollouts=("begin", "promote"), strangers=(), hold=0.0),
     },
     counter.CounterScenario: {"default": counter.Shape(calls=1), "expiring": counter.Shape(calls=1, ttl=12.0)},
     double_barrier.DoubleBarrierScenario: {"default": double_barrier.Shape()},

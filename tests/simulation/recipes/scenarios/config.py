@@ -8,18 +8,14 @@
 4. The history contains every change exactly once, with its resulting state. External writes are recorded before the
    next change. A rollback restores exactly the state of its revision.
 5. The history has at most `keep` entries.
-6. Processes in a rollout see the staged values over the stored ones; others see the stored values. Starting, changing
-   or aborting a rollout changes no field. Promoting it applies all staged values atomically.
 """
 
 from __future__ import annotations
 
-import json
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 
 from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
@@ -27,8 +23,7 @@ from coord.errors import CallTimeout, ConfigConflict, ConfigInvalid, OutcomeUnkn
 from coord.ops import Delete, Get, Op, Put, Txn
 from coord.recipes._base.retry import Retrier
 from coord.recipes.config.history import ChangeMetadata, HistoryEntry, find_entry, parse_entry, read_history
-from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, changed_fields
-from coord.recipes.config.rollout import Process, abort_rollout, change_rollout, promote_rollout, start_rollout
+from coord.recipes.config.keys import KeyRanges, changed_fields
 from coord.recipes.config.schema import schema_of
 from coord.recipes.config.sources import Layers
 from coord.recipes.config.state import ConfigMirror
@@ -41,27 +36,17 @@ KEYS = KeyRanges("app")
 STRANGE_KEY = KEYS.prefix + b"/no/field"
 LONGEST = 100  # maximum length of a level
 
-ROLLOUTS = (
-    ("begin", "other side", "promote"),
-    ("begin", "abort", "begin", "nobody"),
-    ("begin", "begin", "everybody", "promote", "promote"),
-)
 State = Mapping[str, str]
-MakeFollower = Callable[[Backend, str], ConfigMirror["Settings"]]
+MakeFollower = Callable[[Backend], ConfigMirror["Settings"]]
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The model. `twin` always changes with `count`. An external client writes `level`, which may be invalid.
-
-    `flag` and `mark` are rolled out together.
-    """
+    """The model. `twin` always changes with `count`. An external client writes `level`, which may be invalid."""
 
     count: int = 0
     twin: int = 0
     level: int = 0
-    flag: int = 0
-    mark: int = 0
 
     def __post_init__(self) -> None:
         if self.level >= LONGEST:
@@ -73,9 +58,9 @@ def layers() -> Layers:
     return Layers(Settings, schema_of(Settings), (), lambda _: None)
 
 
-def follower(backend: Backend, side: str) -> ConfigMirror[Settings]:
-    """A follower of the configuration, in a process on the given side of the rollout."""
-    return ConfigMirror(backend, KEYS, layers(), Process("m", {"side": side}))
+def follower(backend: Backend) -> ConfigMirror[Settings]:
+    """A follower of the configuration."""
+    return ConfigMirror(backend, KEYS, layers())
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +71,6 @@ class Shape:
         writers: Number of clients that increment the count.
         changes: Changes per writer.
         rollbacks: Whether the first writer rolls back after its changes.
-        rollouts: The rollout operations that an additional writer performs, in order.
         strangers: External writes to `level`, in order: a number, or empty to delete it.
         followers: Number of clients that watch the configuration.
         keep: Number of history entries to retain.
@@ -97,7 +81,6 @@ class Shape:
     writers: int = 2
     changes: int = 2
     rollbacks: bool = False
-    rollouts: tuple[str, ...] = ()
     strangers: tuple[str, ...] = ("1", "", "500", "2")
     followers: int = 1
     keep: int = 100
@@ -112,7 +95,6 @@ class Attempt:
     made: list[int] = field(default_factory=list)  # revisions at which it was applied
     answer: str = "unknown"
     goal: State | None = None  # target of a rollback
-    step: str = ""  # step of a rollout
 
 
 class ConfigScenario(Scenario):
@@ -137,23 +119,19 @@ class ConfigScenario(Scenario):
         self._history: list[HistoryEntry] = []  # the full history, as committed
         self._attempts: dict[str, Attempt] = {}
         self._followers: list[tuple[SimClient, ConfigMirror[Settings]]] = []
-        self._sides: dict[ConfigMirror[Settings], str] = {}
         self.world.server.listeners.append(self._remember)
         self.world.server.put(STRANGE_KEY, b"\xff")
         self.world.idle_checks.append(self._views_are_the_present)
         for number in range(shape.writers):
             client = self.world.add_client()
             client.start(self._write(client.backend, number))
-        if shape.rollouts:
-            client = self.world.add_client()
-            client.start(self._roll_out(client.backend))
         if shape.strangers:
             client = self.world.add_client()
             client.start(self._meddle(client.backend))
         self._ending = list(self.world.programs)
-        for number in range(shape.followers):
+        for _ in range(shape.followers):
             client = self.world.add_client()
-            client.start(self._follow(client, "ab"[number % 2]))
+            client.start(self._follow(client))
 
     # --- what programs do
 
@@ -163,13 +141,6 @@ class ConfigScenario(Scenario):
             await backend.sleep(until=backend.now() + self.shape.hold)
         if self.shape.rollbacks and number == 0:
             await self._roll_back(backend)
-
-    async def _roll_out(self, backend: Backend) -> None:
-        for number, step in enumerate(self.shape.rollouts):
-            await backend.sleep(until=backend.now() + self.shape.hold)
-            name = f"{step} {number}"
-            self._attempts[name] = Attempt(step=step)
-            await self._change(backend, name, partial(_step, step, str(number)))
 
     async def _roll_back(self, backend: Backend) -> None:
         try:
@@ -210,9 +181,8 @@ class ConfigScenario(Scenario):
                 pass
             await backend.sleep(until=backend.now() + self.shape.hold)
 
-    async def _follow(self, client: SimClient, side: str) -> None:
-        follower = self._make_follower(client.backend, side)
-        self._sides[follower] = side
+    async def _follow(self, client: SimClient) -> None:
+        follower = self._make_follower(client.backend)
         self._followers.append((client, follower))
         revision = 0
         try:
@@ -268,10 +238,7 @@ class ConfigScenario(Scenario):
         if attempt.goal is not None:
             if after != attempt.goal:
                 raise Violation(f"a rollback to {attempt.goal} made {after}")
-        elif attempt.step:
-            if not _is_step(attempt.step, before, after):
-                raise Violation(f"{own.author} of a rollout made {after} of {before}")
-        elif _counts(after) != (_counts(before)[0] + 1,) * 2 or before.get(ROLLOUT_PATH) != after.get(ROLLOUT_PATH):
+        elif _counts(after) != (_counts(before)[0] + 1,) * 2:
             raise Violation(f"change {own.author} made {after} of {before}: an update is lost, or half of one")
 
     # --- what must be true of every view
@@ -285,9 +252,8 @@ class ConfigScenario(Scenario):
             raise Violation(
                 f"a view at revision {seen.stored_revision} is not {self._stored(seen.stored_revision)}: {seen.items}"
             )
-        side = self._sides[follower]
         if seen.valid:
-            stored = _shown(side, self._stored(seen.revision))
+            stored = self._stored(seen.revision)
             count, twin = _counts(stored)
             if not _is_valid(stored) or seen.texts != stored or (seen.value.count, seen.value.twin) != (count, twin):
                 raise Violation(f"a view shows {seen.value} for revision {seen.revision}, which is {stored}")
@@ -304,7 +270,7 @@ class ConfigScenario(Scenario):
 
     def _is_present(self, follower: ConfigMirror[Settings]) -> None:
         seen, now = follower.snapshot, self._past[-1][1]
-        newest = _shown(self._sides[follower], [state for _, state in self._past if _is_valid(state)][-1])
+        newest = [state for _, state in self._past if _is_valid(state)][-1]
         if KEYS.field_texts(seen.items.values()) != now:
             raise Violation(f"a view waits at {seen}, stored is {now}")
         if seen.error is None and seen.texts != newest:
@@ -361,53 +327,6 @@ def _count_up(found: Snapshot) -> State:
     return apply_changes(found.texts, {"count": count + 1, "twin": count + 1}, schema_of(Settings))
 
 
-_STEPS: Mapping[str, Callable[[str, State], State]] = {
-    "begin": lambda number, texts: start_rollout(
-        texts, {**texts, "flag": number, "mark": number}, number, None, {"side": "a"}
-    ),
-    "other side": lambda _, texts: change_rollout(texts, None, {"side": "b"}),
-    "nobody": lambda _, texts: change_rollout(texts, 0, None),
-    "everybody": lambda _, texts: change_rollout(texts, 100, {}),
-    "promote": lambda _, texts: promote_rollout(texts),
-    "abort": lambda _, texts: abort_rollout(texts),
-}
-
-
-def _step(step: str, number: str, found: Snapshot) -> State:
-    return _STEPS[step](number, found.texts)
-
-
-def _staged(state: State) -> dict[str, str]:
-    return dict(json.loads(state[ROLLOUT_PATH])["fields"]) if ROLLOUT_PATH in state else {}
-
-
-def _plain(state: State) -> dict[str, str]:
-    return {path: text for path, text in state.items() if path != ROLLOUT_PATH}
-
-
-def _shown(side: str, state: State) -> State:
-    """Return the state that a process on this side of the rollout must show."""
-    if ROLLOUT_PATH not in state:
-        return state
-    facts = json.loads(state[ROLLOUT_PATH])
-    inside = facts["percent"] == 100 and facts["labels"].get("side", side) == side
-    return {**_plain(state), **_staged(state)} if inside else _plain(state)
-
-
-def _is_step(step: str, before: State, after: State) -> bool:
-    if step == "promote":
-        return ROLLOUT_PATH in before and after == {**_plain(before), **_staged(before)}
-    if step == "abort":
-        return ROLLOUT_PATH in before and after == _plain(before)
-    same = step == "begin" or _staged(before) == _staged(after)
-    return (
-        same
-        and (ROLLOUT_PATH in before) is (step != "begin")
-        and ROLLOUT_PATH in after
-        and _plain(before) == _plain(after)
-    )
-
-
 def _counts(state: State) -> tuple[int, int]:
     return int(state.get("count", "0")), int(state.get("twin", "0"))
 
@@ -435,6 +354,5 @@ def build(seed: int) -> ConfigScenario:
         keep=chance.choice((1, 2, 3, 100)),
         hold=chance.choice((0.0, 0.0, 1.0)),
         call_timeout=chance.choice((6.0, 60.0)),
-        rollouts=chance.choice(((), (), *ROLLOUTS)),
     )
     return ConfigScenario(RandomChoices(seed), shape, budget=chance.randrange(7))
