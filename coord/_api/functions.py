@@ -922,8 +922,6 @@ def config(
     cache_file: str | os.PathLike[str] | None = None,
     keep: int = 100,
     author: str | None = None,
-    id: str | None = None,
-    labels: Mapping[str, str] | None = None,
     on_change: Callable[[ConfigChange[T]], object] | None = None,
     report: bool = True,
     timeout: Timeout = DEFAULT,
@@ -951,8 +949,6 @@ def config(
         keep: The number of changes to keep in the history.
         author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
             and hostname. The history also names the client's user.
-        id: Identifies this process in percentage rollouts. Defaults to the hostname.
-        labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
             A call that raises is retried until it succeeds.
         report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
@@ -981,8 +977,6 @@ def config(
         cache_file=cache_file,
         keep=keep,
         author=author,
-        id=id,
-        labels=labels,
         on_change=on_change,
         report=report,
         timeout=timeout,

@@ -2,6 +2,9 @@
 
 The count is stored in ``coord/latches/<name>/count`` and is changed exactly once per call. The last decrement
 also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
+
+After a lost response, the count alone cannot show whether a decrement was applied, because other clients may have
+changed it since. Each decrement therefore also writes a receipt; see `coord.recipes._base.receipts`.
 """
 
 from __future__ import annotations
@@ -9,49 +12,91 @@ from __future__ import annotations
 import re
 from typing import Final, Literal
 
-from coord._core.backend import Backend
+from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
-from coord.errors import UsageError
-from coord.ops import Get, Put
+from coord.errors import OutcomeUnknown, UsageError
+from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.retry import Retrier
-from coord.recipes._base.shared_number import SharedNumber
-from coord.recipes._base.waiting import WaitLimit, wait_on
+from coord.recipes._base.receipts import Receipt, ReceiptPool
+from coord.recipes._base.retry import Retrier, back_off
+from coord.recipes._base.wait_queue import PositionLost, with_session
+from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_on
 from coord.recipes.barriers.event import wait_for_key
 
 MAX_COUNT: Final = 100_000_000
+RECEIPT_TTL: Final = 10.0
 
 _COUNT: Final = re.compile(rb"([0-9]{1,9}) of ([0-9]{1,9})")
 
 
-class StoredLatch(SharedNumber):
+class StoredLatch:
     """The stored state of a latch. Its methods raise `UsageError` if the stored initial count differs."""
 
     def __init__(self, backend: Backend, name: bytes, initial: int) -> None:
+        self._backend = backend
         self._root = own_range(b"latches", name)
-        super().__init__(backend, self._root + b"/count", self._root + b"/calls", initial)
+        self._key = self._root + b"/count"
+        self._initial = initial
 
-    async def count_down(self, steps: int, deadline: float | None) -> int:
-        """Count down exactly once, and return the new count."""
-        return await self.change(lambda count: max(0, count - steps) if count else None, deadline)
+    async def get(self, deadline: float | None) -> int:
+        """Return the current count."""
+        return self._parse((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def wait_for_zero(self, retrier: Retrier, limit: WaitLimit) -> None:
         """Wait until the count is 0."""
-        if self._value((await retrier.read(Get(self._key))).first):
+        if self._parse((await retrier.read(Get(self._key))).first):
             await wait_for_key(self._root + b"/done", lambda _item: True, retrier, limit)
 
+    async def count_down(self, steps: int, deadline: float | None) -> int:
+        """Count down exactly once, and return the new count."""
+
+        async def attempt(session: Session) -> int:
+            retrier = Retrier(self._backend, deadline, session)
+            receipt, read = await ReceiptPool(self._root + b"/calls", b"0 0").acquire(session, retrier, Get(self._key))
+            try:
+                assert read is not None  # a new pool has no idle receipt
+                return await self._commit(receipt, read.first, steps, retrier)
+            finally:
+                await self._backend.withdraw(receipt.ticket)  # invalidates any request that is still in flight
+
+        return await with_session(self._backend, AcquireOptions(RECEIPT_TTL, deadline), attempt)
+
+    async def _commit(self, receipt: Receipt, seen: KeyValue | None, steps: int, retrier: Retrier) -> int:
+        """Retry the compare-and-swap until it succeeds or the count is 0."""
+        conflicts = 0
+        while count := self._parse(seen):
+            new = max(0, count - steps)
+            compares = (receipt.unchanged, unchanged(self._key, seen))
+            writes = (*self._writes(new), receipt.increment(b"%d" % new))
+            response, repeated = await retrier.resolve(Txn(compares, writes, (Get(receipt.ticket.key), Get(self._key))))
+            if response.succeeded or receipt.shows_applied(response.range(0).first):
+                return new
+            if not receipt.shows_not_applied(response.range(0).first):
+                if repeated:
+                    raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
+                raise PositionLost
+            # Another client has changed the count, so no copy of this request can still succeed.
+            seen = response.range(1).first
+            conflicts += 1
+            await back_off(self._backend, conflicts, receipt.ticket.key, retrier.session)
+        return 0
+
     def _writes(self, value: int) -> tuple[Put, ...]:
-        count = Put(self._key, b"%d of %d" % (value, self._start))
+        count = Put(self._key, b"%d of %d" % (value, self._initial))
         return (count,) if value else (count, Put(self._root + b"/done"))
 
-    def _parse(self, item: KeyValue) -> int:
+    def _parse(self, item: KeyValue | None) -> int:
+        if item is None:
+            return self._initial
         match = _COUNT.fullmatch(item.value)
-        if match is None or int(match[2]) != self._start:
-            raise UsageError(f"latch {item.name!r} is at {item.value!r}, but the initial count given is {self._start}")
+        if match is None or int(match[2]) != self._initial:
+            raise UsageError(
+                f"latch {item.name!r} is at {item.value!r}, but the initial count given is {self._initial}"
+            )
         return int(match[1])
 
 

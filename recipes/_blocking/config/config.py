@@ -18,14 +18,14 @@ from coord._core.validation import check_int
 from coord._core.waiting import Mailbox, in_thread
 from coord.errors import ClosedError, ConfigConflict, ConfigInvalid, CoordError, PermissionDenied, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.names import check_text, check_text_mapping
+from coord.recipes._base.names import check_text
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import FollowTask
 from coord.recipes._blocking._base.failures import try_call
 from coord.recipes._blocking._base.view import LiveView
 from coord.recipes.config.checks import check_texts
-from coord.recipes.config.config import DEFAULT_KEEP, Changes, Labels, T, Values, logger
+from coord.recipes.config.config import DEFAULT_KEEP, Changes, T, logger
 from coord.recipes.config.history import (
     ConfigDifference,
     HistoryEntry,
@@ -36,19 +36,8 @@ from coord.recipes.config.history import (
     text_differences,
 )
 from coord.recipes.config.json_schema import json_schema_of
-from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, Texts, changed_fields
+from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 from coord.recipes.config.reports import ConfigStatus, Reporter, loss_warnings, read_reports, read_schemas
-from coord.recipes.config.rollout import (
-    Rollout,
-    abort_rollout,
-    change_rollout,
-    check_percent,
-    parse_rollout,
-    promote_rollout,
-    start_rollout,
-    this_process,
-    visible_texts,
-)
 from coord.recipes.config.schema import UNTYPED, Record, find_field, parent_paths
 from coord.recipes.config.sources import MODEL_ORIGIN, Layers, read_layers, schema_with_defaults
 from coord.recipes.config.state import (
@@ -98,8 +87,6 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         keep: The number of changes to keep in the history.
         author: The author recorded in the history, and the name of this process in `status`. Defaults to the process ID
             and hostname. The history also names the client's user.
-        id: Identifies this process in percentage rollouts. Defaults to the hostname.
-        labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
             A call that raises is retried until it succeeds.
         report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
@@ -129,8 +116,6 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         cache_file: str | os.PathLike[str] | None = None,
         keep: int = DEFAULT_KEEP,
         author: str | None = None,
-        id: str | None = None,  # noqa: A002  # the name that the value has
-        labels: Mapping[str, str] | None = None,
         on_change: Callable[[ConfigChange[T]], object] | None = None,
         report: bool = True,
         timeout: Timeout = DEFAULT,
@@ -148,7 +133,6 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         self._delivered: ConfigState[T] | None = None  # the last state that `on_change` has handled
         self._report = report
         self._reporting: list[Background] = []
-        self._process = this_process(id, labels)
         self._has_consumer = cache_file is not None or on_change is not None
         self.prefix: Final = as_text(self._keys.prefix)
         super().__init__(client, timeout, f"the configuration {self.prefix!r}")
@@ -236,17 +220,6 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         following = self._following
         return self._state().stale or following is None or following.failure is not None or super().stale
 
-    @property
-    def staged(self) -> Rollout | None:
-        """The rollout in progress, whether or not it includes this process; None if there is none."""
-        return self._state().rollout
-
-    @property
-    def included(self) -> bool:
-        """Whether a rollout in progress includes this process, in which case `current` has the staged values."""
-        staged = self.staged
-        return staged is not None and staged._includes(self._process)
-
     def origin(self, field: str) -> str:
         """Return a field's source: "etcd", "environment", "file", "defaults", or "model" for the model's default.
 
@@ -279,7 +252,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return "" if self._file is None else self._file.load(follower.restore)
 
     def _follow(self) -> ConfigMirror[T]:
-        follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
+        follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers)
         if self._following is not None:  # inherited from the parent process
             follower.snapshot = self._following.follower.snapshot
         return follower
@@ -400,7 +373,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             published = run_blocking(read_schemas(retrier, self._keys.prefix, reports))
         except PermissionDenied:
             return ("not checked: this user may not read coord/config-status/ and coord/config-schemas/",)
-        values = {path: text for path, text in texts.items() if text is not None and path != ROLLOUT_PATH}
+        values = {path: text for path, text in texts.items() if text is not None}
         return (*check_texts(values, published), *loss_warnings(reports))
 
     def status(self, *, timeout: Timeout = DEFAULT) -> ConfigStatus:
@@ -442,53 +415,6 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             return self._validated(change(found.texts))
 
         return self._apply(transform, timeout)
-
-    def rollout(
-        self,
-        changes: Mapping[str, Any] | None = None,
-        /,
-        *,
-        percent: float | None = None,
-        labels: Labels = None,
-        raw: bool = False,
-        timeout: Timeout = DEFAULT,
-    ) -> ConfigChange[T]:
-        """Stage new values for a subset of the processes, selected by percentage, labels, or both.
-
-        Other processes keep the old values until `promote` applies the staged values everywhere or `abort` discards
-        them. Without `changes`, this updates the percentage or labels of the current rollout; raising the percentage
-        never removes a process from it. With `raw`, `changes` contains raw values, as in `update_stored`.
-
-        Provisional: it may change in a minor release.
-
-        Raises:
-            ConfigInvalid: If the result does not match the model. Nothing was written.
-            ConfigConflict: If another rollout is in progress, or there is none to change. Nothing was written.
-            UsageError: If a field does not exist, its value cannot be stored, or no processes are selected.
-            CallTimeout: If the timeout expired. Nothing was written.
-            OutcomeUnknown: If the change may have been written.
-            RequestRefused, ClusterReset, ClosedError.
-        """
-        return self._apply(self._rollout_transform(changes, percent, labels, raw), timeout)
-
-    def promote(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Atomically apply the staged values to all processes and end the rollout.
-
-        Raises:
-            ConfigConflict: If no rollout is in progress.
-            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
-        """
-        return self._apply(lambda found: self._validated(promote_rollout(found.texts)), timeout)
-
-    def abort(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Discard the staged values, so that all processes revert to the values from before the rollout.
-
-        Raises:
-            ConfigConflict: If no rollout is in progress.
-            ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
-        """
-        # Skip validation: the state from before the rollout is restored even if it is invalid.
-        return self._apply(lambda found: abort_rollout(found.texts), timeout)
 
     def history(self, *, timeout: Timeout = DEFAULT) -> tuple[HistoryEntry, ...]:
         """Return past states with their authors, oldest first, including edits made outside coord.
@@ -542,9 +468,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
         """Return an applied change as this process sees it."""
-        before, after = (
-            visible_texts(self._process, self._over_kept(texts)) for texts in (applied.before, applied.after)
-        )
+        before, after = self._over_kept(applied.before), self._over_kept(applied.after)
         try:
             old = self._layers.build(before).value
         except ConfigInvalid:
@@ -552,7 +476,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         fields, written = changed_fields(before, after), text_differences(applied.before, applied.after)
         try:
             return ConfigChange(old, self._layers.build(after).value, fields, applied.revision, None, written)
-        except ConfigInvalid as error:  # aborting a rollout exposed invalid values written by other clients
+        except ConfigInvalid as error:  # the kept values have changed since the write was validated
             return ConfigChange(old, old, fields, applied.revision, error, written)
 
     def _update_transform(self, changes: Changes) -> Transform:
@@ -576,32 +500,11 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         values = requested_values(function(current), current, self._schema)
         return self._validated(apply_changes(found.texts, values, self._schema), values)
 
-    def _rollout_transform(self, changes: Values, percent: float | None, labels: Labels, raw: bool) -> Transform:
-        """Build the transform that starts a rollout or retargets the current one."""
-        percent = None if percent is None else check_percent(percent)
-        labels = None if labels is None else check_text_mapping(labels, "labels")
-        if changes is None:
-            return lambda found: self._validated(change_rollout(found.texts, percent, labels))
-        if not isinstance(changes, Mapping):
-            raise UsageError(f"rollout() takes a mapping of fields, got {changes!r}")
-        values, name = {} if raw else requested_values(changes, None, self._schema), new_metadata(None).id
-
-        def transform(found: Snapshot) -> Mapping[str, str]:
-            goal = apply_texts(found.texts, changes) if raw else apply_changes(found.texts, values, self._schema)
-            return self._validated(start_rollout(found.texts, goal, name, percent, labels), staged=values)
-
-        return transform
-
-    def _validated(self, texts: Texts, requested: Values = None, staged: Values = None) -> Texts:
-        """Return the raw values if they are valid both with and without the staged ones."""
+    def _validated(self, texts: Texts, requested: Mapping[str, Any] | None = None) -> Texts:
+        """Return the raw values if they are valid."""
         effective = self._over_kept(texts)
         self._layers.check(effective, requested or {})
         for path, value in (requested or {}).items():
             if isinstance(value, Default) and effective != texts and self._is_kept(path):
                 raise UsageError(f"{path} cannot be removed, because it is not stored: {self.error}")
-        if (rollout := parse_rollout(texts.get(ROLLOUT_PATH))) is not None:
-            try:
-                self._layers.check(rollout._apply_to(effective), staged or {})
-            except ConfigInvalid as error:
-                raise ConfigInvalid(f"with the staged values: {error}") from error
         return texts
