@@ -1,8 +1,8 @@
 """Three members under a modest load of locks, watches, leases and compactions, while members are killed in turn.
 
-Fails if a member's memory grows, a history is not linearizable, a watcher misses an event, or a lease or lock is lost.
-A majority is always running, so no loss is acceptable. The first member is never killed, because a restart would hide a
-leak.
+Fails if memory grows, a history is not linearizable, a watcher misses an event, or a lease or lock is lost. A majority
+is always running, so no loss is acceptable. Memory is judged on the first member, which is never killed: a restart
+hides a leak, and the lazy imports that follow it look like one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Soak:
 
     def __init__(self, members: list[ServerProcess], seed: int, kill_seconds: float) -> None:
         self.problems: list[str] = []
-        self.megabytes: list[list[float]] = []  # sampled every second for each member
+        self.megabytes: list[float] = []  # of the first member, sampled every second
         self.kills = self.compactions = 0
         self.fences: list[int] = []
         self._members, self._random = members, random.Random(seed)
@@ -68,7 +68,7 @@ class Soak:
 
     def _measure(self, stop: threading.Event) -> None:
         while not stop.wait(1):
-            self.megabytes.append([_megabytes(member) for member in self._members])
+            self.megabytes.append(_megabytes(self._members[0]))
 
     def _compact(self, stop: threading.Event) -> None:
         with Client(self._at) as client:
@@ -129,21 +129,17 @@ class Soak:
         print(f"{len(calls)} calls of the register, {len(history)} events on {len(streams)} watch streams")
 
     def _check_memory(self) -> Iterator[str]:
-        for number, samples in enumerate(zip(*self.megabytes, strict=True)):
-            running = [sample for sample in samples if sample]
-            size = len(running) // 4
-            quarters = [statistics.median(running[size * quarter :][:size]) for quarter in range(4)]
-            print(f"m{number}: median MB in each quarter of the run:", *(f"{each:.1f}" for each in quarters))
-            if quarters[3] > quarters[1] + ALLOWED_GROWTH_MB:
-                yield f"the memory of m{number} grows"
+        size = len(self.megabytes) // 4
+        quarters = [statistics.median(self.megabytes[size * quarter :][:size]) for quarter in range(4)]
+        print("m0: median MB in each quarter of the run:", *(f"{each:.1f}" for each in quarters))
+        if quarters[3] > quarters[1] + ALLOWED_GROWTH_MB:
+            yield "the memory of m0 grows"
 
 
 def _megabytes(member: ServerProcess) -> float:
-    """Resident memory without mapped files, such as the database; 0 while the member is down."""
-    with contextlib.suppress(OSError, AssertionError):
-        if found := re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{member.pid}/status").read_text()):
-            return int(found[1]) / 1024
-    return 0
+    """Resident memory without mapped files, such as the database."""
+    [kilobytes] = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{member.pid}/status").read_text())
+    return int(kilobytes) / 1024
 
 
 def run(seconds: float, seed: int) -> list[str]:
