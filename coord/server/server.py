@@ -36,7 +36,7 @@ from coord.server.member.compaction import AutoCompactor, make_compaction_policy
 from coord.server.member.environment import Environment
 from coord.server.member.first_start import FirstStart, needs_peers, refuse_misplaced_directory
 from coord.server.member.founding import Membership
-from coord.server.member.healing import Healing
+from coord.server.member.healing import Healing, wait_for_promotion
 from coord.server.member.prober import probe_peers
 from coord.server.peers.discovery import discover_cluster
 from coord.server.runtime.invariant import InvariantBroken
@@ -227,6 +227,7 @@ class Server:
             await self._grpc.start()
             self._run_in_background(_release_without_quorum(self._member, self._grpc))
             await self._member.start()
+            await wait_for_promotion(self._member.replica, self._member.network)
             table.starting = False
             self._serving_clients.set()
             self._grpc.release()
@@ -376,6 +377,7 @@ class Server:
                 _log.warning(_OPEN_PEER_PORT, address=str(url))
         network.listening = True
         network.advertised_urls = [url for url in config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
+        _advise_update(member)
         await self._peers.start()
         self._run_in_background(probe_peers(member.replica, network))
         self._run_in_background(healing.promote_learners())
@@ -525,6 +527,17 @@ async def _release_without_quorum(member: LocalMember, grpc: GrpcServer) -> None
         await asyncio.sleep(_HOLD_CLIENTS_S)
         if member.replica.applied and not member.replica.leader:
             grpc.release()
+
+
+def _advise_update(member: LocalMember) -> None:
+    """Warn if a member advertises a peer URL at which the other members do not call it."""
+    known, urls = member.state.members.get(member.identity.member_id), member.network.advertised_urls
+    if known is not None and not set(urls) <= set(known.peerURLs):
+        _log.warning(
+            f"the cluster knows this member at {','.join(known.peerURLs)}. If it has moved, run: "
+            f"coord member update {known.ID:x} --peer-urls={','.join(urls)}. "
+            "If its data directory is a copy of another member's, stop this server and empty the directory instead"
+        )
 
 
 async def _advise_join(member: LocalMember) -> None:

@@ -56,13 +56,20 @@ def check_status(status: ServerStatus) -> Iterator[Finding]:
 
 
 def check_members(members: Sequence[ClusterMember], statuses: Sequence[ServerStatus]) -> Iterator[Finding]:
-    """Check that all voting members have responded."""
+    """Check that all voting members have responded, and report how many more may fail."""
     responded = {status.header.member_id for status in statuses}
     voters = [member for member in members if not member.learner]
-    if missing := [member.name or f"{member.id:x}" for member in voters if member.id not in responded]:
+    if missing := [member for member in voters if member.id not in responded]:
         needed = len(voters) // 2 + 1
-        message = f"{len(missing)} of {len(voters)} members did not respond ({', '.join(missing)}); quorum is {needed}"
-        advice = "Restart or replace them. If they are running, check their --advertise-client-urls."
+        names = ", ".join(member.name or f"{member.id:x}" for member in missing)
+        message = f"{len(missing)} of {len(voters)} members did not respond ({names}); quorum is {needed}"
+        if (spare := len(voters) - len(missing) - needed) >= 0:
+            message += f", so the cluster survives {spare or 'no'} more failure{'' if spare == 1 else 's'}"
+        commands = "; ".join(f"coord member remove {member.id:x}" for member in missing)
+        advice = (
+            "Restart or replace them. If they are running, check their --advertise-client-urls. "
+            f"If they are gone for good, run: {commands}"
+        )
         yield Finding("warning", "quorum", "cluster", "", message, advice)
 
 

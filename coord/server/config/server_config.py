@@ -428,6 +428,7 @@ class ServerConfig:
             raise ConfigError(
                 f"--initial-cluster has {self.name}={','.join(sorted(members[self.name]))} "
                 f"but missing from --initial-advertise-peer-urls={','.join(sorted(self.initial_advertise_peer_urls))}"
+                "; if this member has moved, put its new peer URL into --initial-cluster"
             )
         if self.initial_cluster_state == "existing" and len(members) == 1 and not self.join:
             raise ConfigError('--initial-cluster-state "existing" requires the other members in --initial-cluster')

@@ -36,7 +36,7 @@ FIRST_TERM = 1
 """The term preceding the first leader's, so that a new server reports Raft term 2, as etcd does."""
 
 NEWCOMER = b"coordNewcomer"
-"""Key in the META bucket: the directory's ID and founding state, until it has a log."""
+"""Key in the META bucket: the directory's founding state, until it has a log."""
 
 _INITIAL_POSITION = (1, FIRST_TERM)
 """Index and term of the initial snapshot mark of a new cluster. The log has no entry there."""

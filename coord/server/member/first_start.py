@@ -17,7 +17,7 @@ from coord._wire.statuses import ALREADY_EXISTS, Refused
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.bootstrap import BootRefused, load_newcomer, open_database, store_newcomer
 from coord.server.member.environment import Environment
-from coord.server.member.founding import Membership, Waiting, address_of, found_alone, founded, next_record
+from coord.server.member.founding import Membership, Waiting, address_of, describe, found_alone, founded, next_record
 from coord.server.peers.identity import MemberIdentity
 from coord.server.peers.peer_pb2 import MembersRequest, MembersResponse, Newcomer
 from coord.server.peers.protocol import ADMIT, MEMBERS, Introduction
@@ -71,7 +71,7 @@ class FirstStart:
     """Finds the cluster of a data directory that has no log.
 
     Attributes:
-        own: What this server reports to its peers. It is always synced first.
+        own: What this server reports to its peers. A founding record in it is always synced first.
         waiting_for: Why this server is not a member yet.
     """
 
@@ -93,7 +93,6 @@ class FirstStart:
                 "Start it once without --join and --initial-cluster-state=existing. Any other member without --join "
                 "needs the same --initial-cluster as this one, or it founds an empty cluster."
             )
-        store_newcomer(backend, self.own)
 
     def called_by(self, caller: Introduction) -> None:
         """Record that a member of a running cluster expects one of its peers at this server's address."""
@@ -169,8 +168,9 @@ class FirstStart:
         raise Waiting("the members have not agreed on the founding yet")
 
     async def _enter(self, running: dict[str, MembersResponse]) -> Membership:
-        own = self.own
-        if listing := [view for view in running.values() if _lists(view.members, own.member.ID)]:
+        own, views = self.own, list(running.values())
+        listing = [view for view in views if _lists(view.members, own.member.ID)]
+        if listing and not any(_is_used(own.member.ID, view) for view in views):
             # A member that is still waiting for its first snapshot may not have the founding record.
             records = [view.founding for view in listing if _lists(view.founding.members, own.member.ID)]
             return founded(own, records[0]) if records else _joined(listing[0], own.member.ID)
@@ -184,7 +184,13 @@ class FirstStart:
         if len({each.cluster_id for each in running.values()}) > 1:
             found = ", ".join(f"{url} to {each.cluster_id:x}" for url, each in running.items())
             raise Waiting(f"the members belong to different clusters: {found}. Stop those of the wrong one")
-        views = list(running.values())
+        if own.founding.members:  # the ID belongs to a founding that is over
+            self.own = describe(Newcomer(), self._config, self._environment.random)
+            store_newcomer(self._backend, None)
+        return await self._seek_admission(views)
+
+    async def _seek_admission(self, views: list[MembersResponse]) -> Membership:
+        own = self.own
         # A response may be out of date, and an ID that has been used must not be taken again. So all of them count.
         started = {each.ID for view in views for each in view.members if each.name or each.ID in view.seen}
         lost = []
@@ -216,6 +222,14 @@ class FirstStart:
 
 def _lists(members: Sequence[Member], member_id: int) -> bool:
     return any(member_id == each.ID for each in members)
+
+
+def _is_used(member_id: int, view: MembersResponse) -> bool:
+    """Return whether `view` shows that a member has run or was removed. Founders have a name before they run."""
+    member = next((each for each in view.members if member_id == each.ID), None)
+    if member is None:
+        return _lists(view.founding.members, member_id)
+    return bool(member.clientURLs) or member_id in view.seen
 
 
 def _joined(view: MembersResponse, member_id: int) -> Membership:

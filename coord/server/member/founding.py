@@ -47,11 +47,15 @@ class Membership:
 
 
 def describe(stored: Newcomer, config: ServerConfig, random: Random) -> Newcomer:
-    """Complete the stored state of a directory with the configuration, and with an ID if it has none."""
+    """Complete the stored state of a directory with the configuration and an ID.
+
+    The stored ID is kept only together with a founding record, under which the other founders may have begun. Any other
+    directory gets a new one, because it may be a disk image of a machine that has since voted under the stored ID.
+    """
     founders = config.members().values() if config.may_found and not stored.alone else ()
     return Newcomer(
         member=Member(
-            ID=stored.member.ID or new_member_id(random),
+            ID=stored.member.ID if stored.founding.members else new_member_id(random),
             name=config.name,
             peerURLs=sorted(config.initial_advertise_peer_urls),
         ),

@@ -2,6 +2,9 @@
 
 Either becomes a learner under the ID of its new directory, so it never votes as its former self. The log entry also
 records that it is to be promoted, which any later leader does once it has caught up.
+
+Each new voter raises the quorum, so joins and promotions wait until the connected voters could meet it without the new
+one. Unreachable voters are never removed to make room, because they may only be partitioned.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from coord._wire import statuses
 from coord._wire.rpc_pb2 import Member
 from coord._wire.statuses import Refused, Status
 from coord.server.member.network import Network
+from coord.server.member.reconfiguration import majority
 from coord.server.member.replica import Replica
 from coord.server.peers.peer_pb2 import MembersRequest, Newcomer
 from coord.server.peers.protocol import MEMBERS
 from coord.server.runtime.logs import logger
 from coord.server.state.entry_pb2 import MembershipChange
+from coord.server.state.members import Members
 
 _log = logger(__name__)
 
@@ -27,6 +32,9 @@ TURN_SECONDS: Final = 10.0
 
 _CALL_SECONDS: Final = 3.0
 _PROMOTE_CHECK_SECONDS: Final = 0.2
+_PROMOTED_CHECK_SECONDS: Final = 0.05
+_FIRST_LOG_SECONDS: Final = 2.0
+_LOG_SECONDS: Final = 30.0
 
 
 class Healing:
@@ -59,8 +67,6 @@ class Healing:
 
     async def _admit(self, newcomer: Newcomer) -> None:
         new = newcomer.member
-        if self._members.is_removed(new.ID):
-            raise _never("this data directory was removed from the cluster or replaced; move it aside")
         old = next((each for each in self._members.list() if not set(each.peerURLs).isdisjoint(new.peerURLs)), None)
         if old is None:
             self._check_join(newcomer)
@@ -92,6 +98,8 @@ class Healing:
             raise _not_yet(f"the cluster has no member at this peer URL. Start it with --join, or run: {add}")
         if self._replica.state.auth.enabled and not self._verified_peers:
             raise _not_yet(f"with authentication enabled, --join requires peer certificates. As root, run: {add}")
+        if problem := _quorum_problem(self._members, self._network):
+            raise _not_yet(problem)
 
     def _check_turn(self, replaced: int) -> None:
         now = self._replica.environment.monotonic()
@@ -124,6 +132,9 @@ class Healing:
 
     async def _promote(self, member: int) -> None:
         try:
+            await self._replica.wait_linearizable()  # a new leader may not have applied the last promotion
+            if _quorum_problem(self._members, self._network):
+                return  # the learner logs it
             await self._replica.propose_change(
                 MembershipChange(kind=MembershipChange.PROMOTE, member=Member(ID=member))
             )
@@ -131,6 +142,36 @@ class Healing:
             _log.warning("could not promote a member; retrying", member=f"{member:x}", reason=refused.status.text)
         else:
             _log.info("a member has caught up and is now a voter", member=f"{member:x}")
+
+
+async def wait_for_promotion(replica: Replica, network: Network) -> None:
+    """Wait until this member votes, if it was admitted as a learner. An operator's learner does not wait.
+
+    A rolling replacement wipes the next member as soon as this one is ready, and would destroy the quorum if this one
+    did not vote yet.
+    """
+    members, own, clock = replica.state.members, replica.identity.member_id, replica.environment.monotonic
+    log_at = clock() + _FIRST_LOG_SECONDS
+    while members.is_catching_up(own) or members.is_removed(own):  # a removed member is about to stop
+        if clock() >= log_at:
+            log_at = clock() + _LOG_SECONDS
+            reason = _quorum_problem(members, network) or "the leader has not promoted this member yet"
+            _log.warning("waiting to become a voter", reason=reason)
+        await asyncio.sleep(_PROMOTED_CHECK_SECONDS)
+
+
+def _quorum_problem(members: Members, network: Network) -> str:
+    """Return why the cluster cannot take another voter, or an empty string."""
+    voters = [each for each in members.list() if not each.isLearner]
+    unreachable = [each for each in voters if not network.connected(each.ID)]
+    if len(voters) == 1 or len(voters) - len(unreachable) >= majority(len(voters) + 1):
+        return ""
+    names = ", ".join(each.name or f"{each.ID:x}" for each in unreachable)
+    commands = "; ".join(f"coord member remove {each.ID:x}" for each in unreachable)
+    return (
+        f"another voter would endanger the quorum while these members are unreachable: {names}. "
+        f"Start them, or if they are gone for good, run: {commands}"
+    )
 
 
 def _not_yet(reason: str) -> Refused:

@@ -51,7 +51,7 @@ class Reconfiguration:
         voters = self._voters()
         # The check must not apply to a single-member cluster, or a second member could never be added.
         if self._strict and len(voters) > 1:
-            needed = _majority(len(voters) + 1)
+            needed = majority(len(voters) + 1)
             if not member.isLearner and sum(bool(each.name) for each in voters) < needed:
                 raise Refused(statuses.NOT_ENOUGH_STARTED)
             if self._working(voters) < needed:
@@ -70,9 +70,9 @@ class Reconfiguration:
         voters = self._voters()
         others = [each for each in voters if member_id != each.ID]
         if self._strict and not member.isLearner:
-            if sum(bool(each.name) for each in others) < _majority(len(others)):
+            if sum(bool(each.name) for each in others) < majority(len(others)):
                 raise Refused(statuses.NOT_ENOUGH_STARTED)
-            if self._network.connected(member_id) and self._working(voters) - 1 < _majority(len(others)):
+            if self._network.connected(member_id) and self._working(voters) - 1 < majority(len(others)):
                 raise Refused(statuses.UNHEALTHY)
         return self._propose(MembershipChange.REMOVE, Member(ID=member_id))
 
@@ -98,7 +98,7 @@ class Reconfiguration:
         if not self._network.in_sync(member_id):
             raise Refused(statuses.LEARNER_NOT_READY)
         voters = self._voters()
-        if self._strict and sum(bool(each.name) for each in voters) + 1 < _majority(len(voters) + 1):
+        if self._strict and sum(bool(each.name) for each in voters) + 1 < majority(len(voters) + 1):
             raise Refused(statuses.NOT_ENOUGH_STARTED)
         return self._propose(MembershipChange.PROMOTE, Member(ID=member_id))
 
@@ -118,5 +118,6 @@ class Reconfiguration:
         return sum(self._network.connected(each.ID, HEALTHY_SECONDS) for each in members)
 
 
-def _majority(members: int) -> int:
+def majority(members: int) -> int:
+    """Return the quorum of a cluster with this many voters."""
     return members // 2 + 1

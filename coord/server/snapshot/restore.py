@@ -72,7 +72,7 @@ def create_restored(
         files.sync_directory(directory.member)
         with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
             digest, revision = _copy(scan, incoming)
-            # It has no ID until its first start, so the directory can be copied to other machines.
+            # It has no ID until it takes part in a founding, so the directory can be copied to other machines.
             newcomer = Newcomer(digest=digest, min_revision=revision + max(bump, REVISION_BUMP), alone=alone)
             store_newcomer(incoming, newcomer)
         # Done last, or a server could start with the partial data left by an interrupted restore.

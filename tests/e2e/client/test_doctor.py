@@ -97,6 +97,11 @@ def test_lost_members(server_kind: str) -> None:
         followers = [member for member in members if member is not leader]
         with coord.connect(leader.endpoint) as client:
             until(lambda: ("warning", "quorum") not in found(client), "all members respond")
-            for severity, follower in zip(("warning", "error"), followers, strict=True):
-                follower.kill()
-                until(lambda severity=severity: (severity, "quorum") in found(client, 0.5), severity)  # type: ignore[misc]  # a default argument
+            gone = client.status(followers[0].endpoint).header.member_id
+            followers[0].kill()
+            [warning] = [each for each in client.doctor(timeout=PATIENCE) if each.check == "quorum"]
+            assert warning.severity == "warning"
+            assert warning.message.endswith("survives no more failures")
+            assert warning.advice.endswith(f"coord member remove {gone:x}")
+            followers[1].kill()
+            until(lambda: ("error", "quorum") in found(client, 0.5), "the quorum to be lost")

@@ -137,6 +137,24 @@ def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
     last.exits("was removed from the cluster")
 
 
+def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: list[Machine]) -> None:
+    first, _, old = three
+    new = machines[3]
+    old.stop()
+    new.data_dir = old.data_dir
+    new.flags = old.flags
+    new.start(wait=False).logs("empty the directory instead")
+    [update] = re.findall(r"coord member update \w+ --peer-urls=\S+\d", new.log())
+    first.shell(update)
+    new.wait_ready(PATIENCE)
+    new.kill()
+    new.lose_data()
+    new.exits("put its new peer URL into --initial-cluster")
+    new.flags = [flag.replace(old.peer_url, new.peer_url) for flag in old.flags]
+    with new.start().connect() as client:
+        assert [each.learner for each in client.members()] == [False] * 3
+
+
 def test_one_member_grows_to_five(machines: list[Machine]) -> None:
     [command] = documented("cluster.md", "Add a member")
     assert {"--join", DATA_DIR} < set(shlex.split(command))
@@ -189,7 +207,7 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
         assert [each.status_code for each in probes] == [200, 503]
         assert second.peer_url in probes[1].text
         first.stop()
-        assert "must list this member" in first.shell(restore)  # the directory holds only its ID
+        assert "must list this member" in first.shell(restore)  # the directory has no data yet
 
         forgotten.start(wait=False).logs("no leader found yet")
         first.exits("belongs to the running cluster")

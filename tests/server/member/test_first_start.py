@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -23,10 +24,16 @@ from coord.server.peers.protocol import Introduction
 from tests.server.member.test_founding import founder
 
 A, B, C = "http://a:1", "http://b:1", "http://c:1"
+LAST_ID = (1 << 64) - 1
 
 
-def run(directory: Path, responses: dict[str, MembersResponse], check: Callable[[FirstStart], Awaitable[None]]) -> None:
-    """Run `check` on the founder "a" of a cluster with "b". Only the URLs in `responses` respond."""
+def run(
+    directory: Path,
+    responses: dict[str, MembersResponse],
+    check: Callable[[FirstStart], Awaitable[None]],
+    founders: str = f"a={A},b={B}",
+) -> None:
+    """Run `check` on the founder "a". Only the URLs in `responses` respond."""
 
     async def call(url: str, *_: Any) -> MembersResponse:
         if url not in responses:
@@ -37,7 +44,7 @@ def run(directory: Path, responses: dict[str, MembersResponse], check: Callable[
         with open_database(config, environment.files) as (_, backend):
             await check(FirstStart(config, environment, backend))
 
-    config = ServerConfig("a", str(directory), initial_advertise_peer_urls=[A], initial_cluster=f"a={A},b={B}")
+    config = ServerConfig("a", str(directory), initial_advertise_peer_urls=[A], initial_cluster=founders)
     environment = Environment(dialer=lambda _: Mock(call=call))
     asyncio.run(main())
 
@@ -49,17 +56,48 @@ async def waits(start: FirstStart, reason: str) -> None:
 
 
 def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path) -> None:
-    other = MembersResponse(newcomer=founder("b", (1 << 64) - 1))
+    founders = f"a={A},b={B},c={C}"
+    b = MembersResponse(newcomer=founder("b", LAST_ID - 1, initial_cluster=founders))
+    c = MembersResponse(newcomer=founder("c", LAST_ID, initial_cluster=founders))
 
     async def before_crash(start: FirstStart) -> None:
-        await waits(start, "not agreed")
-        other.newcomer.founding.CopyFrom(start.own.founding)
+        for other in (b, c):
+            await waits(start, "not agreed")
+            other.newcomer.founding.CopyFrom(start.own.founding)
 
     async def after_crash(start: FirstStart) -> None:
-        assert (await start._attempt()).founding == other.newcomer.founding
+        assert (await start._attempt()).founding == b.newcomer.founding
 
-    run(tmp_path, {B: other}, before_crash)
-    run(tmp_path, {B: other}, after_crash)
+    run(tmp_path, {B: b, C: c}, before_crash, founders)
+    run(tmp_path, {B: b, C: c}, after_crash, founders)
+
+
+@pytest.mark.parametrize("evidence", ["connected", "published", "removed"])
+def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_used(tmp_path: Path, evidence: str) -> None:
+    responses = {B: MembersResponse(newcomer=founder("b", LAST_ID))}
+
+    async def store_record(start: FirstStart) -> None:
+        await waits(start, "not agreed")
+        responses[B] = MembersResponse(cluster_id=9, members=start.own.founding.members, founding=start.own.founding)
+
+    async def start_image(start: FirstStart) -> None:
+        old = start.own.member.ID
+        assert (await start._attempt()).identity.member_id == old
+        responses[C] = witness = copy.deepcopy(responses[B])
+        if evidence == "connected":
+            witness.seen.append(old)
+        elif evidence == "published":
+            witness.members[0].clientURLs.append("http://a:2")
+        else:
+            del witness.members[0]
+        start.called_by(Introduction(3, 3, (C,)))
+        await waits(start, "has not admitted")
+        assert old != start.own.member.ID
+        del responses[C]
+
+    run(tmp_path, responses, store_record)
+    run(tmp_path, responses, start_image)
+    run(tmp_path, responses, lambda start: waits(start, "has not admitted"))
 
 
 def test_a_server_that_was_called_does_not_found(tmp_path: Path) -> None:

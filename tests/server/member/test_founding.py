@@ -17,7 +17,9 @@ NOW = 1_800_000_000
 def founder(name: str, number: int, digest: bytes = b"", min_revision: int = 0, **flags: Any) -> Newcomer:
     flags.setdefault("initial_cluster", "a=http://a:1,b=http://b:1")
     config = ServerConfig(name=name, initial_advertise_peer_urls=[f"http://{name}:1"], **flags)
-    return describe(Newcomer(member={"ID": number}, digest=digest, min_revision=min_revision), config, Random())
+    newcomer = describe(Newcomer(digest=digest, min_revision=min_revision), config, Random())
+    newcomer.member.ID = number or newcomer.member.ID
+    return newcomer
 
 
 @pytest.mark.parametrize(
