@@ -93,7 +93,9 @@ def _split_scheme(piece: str, inherited: str) -> tuple[str, str]:
         return ("" if inherited.startswith("unix") else inherited), piece
     scheme = scheme.lower()
     if scheme not in SCHEME_USES_TLS or not scheme:
-        raise UsageError(f"unknown scheme {scheme!r}; use http, https, unix, etcd, etcds, memory or embedded")
+        raise UsageError(
+            f"unknown scheme {scheme!r}; use http, https, unix, etcd, etcds, or one URL with file, memory or embedded"
+        )
     return scheme, rest
 
 

@@ -4,6 +4,7 @@
 URL                           server
 ============================  ==========================================================================
 ``http(s)://host:port``       a cluster; several endpoints are separated by commas, as in ``etcd://a:2379,b:2379``
+``file:///path``              the cluster and the certificate in a folder from ``coord cluster add-user``
 ``unix:///path``              a Unix socket
 ``memory://``                 a temporary server in this process
 ``embedded://PATH``           a durable server in this process, such as ``embedded://./data``
@@ -19,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord._client import address
+from coord._client import address, user_folder
 from coord._client.local_server import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
 from coord._core import fork
 from coord.errors import ForkedError, UsageError
@@ -39,7 +40,8 @@ class ServerAddress:
         local: The local server, which is restarted whenever it is unreachable. None for other addresses.
         embedded: A server in this process, which the client stops when it is closed; None for other addresses.
         generation: The process that started the embedded server; see `coord._core.fork`.
-        use_variables: Whether etcdctl's credential and TLS variables apply to this server.
+        use_variables: Whether the variables for credentials and TLS apply to this server.
+        folder: The folder that a ``file://`` URL named.
     """
 
     url: str | Sequence[str]
@@ -47,6 +49,7 @@ class ServerAddress:
     embedded: EmbeddedServer | None = None
     generation: int = 0
     use_variables: bool = False
+    folder: user_folder.UserFolder | None = None
 
     def revive(self, left: float | None) -> None:
         """Restart the local server. Blocking connections call this when they cannot connect."""
@@ -109,7 +112,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     An embedded server is started here; the local server is started on first connection.
 
     Raises:
-        UsageError: If the URL is malformed.
+        UsageError: If the URL is malformed, or names an incomplete folder.
         NotConfigured: If no endpoint is given and the local server is not allowed.
         LocalServerError: If an embedded server could not start, or the local server's directory is not private.
     """
@@ -128,8 +131,13 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     if not isinstance(url, str):
         if not isinstance(url, Sequence) or not url or not all(isinstance(each, str) for each in url):
             raise UsageError(f"url must be a str or a list of str, not {url!r}")
-        return ServerAddress(tuple(url))
+        if len(url) > 1 or not url[0].startswith(user_folder.SCHEME):
+            return ServerAddress(tuple(url))
+        url = url[0]
     scheme, _, rest = url.partition("://")
+    if scheme == "file":
+        folder = user_folder.UserFolder.read(url)
+        return ServerAddress(folder.endpoints, folder=folder)
     if scheme == "memory":
         if rest.strip("/"):
             raise UsageError(f"memory:// has no path, since it stores nothing on disk: {url!r}")

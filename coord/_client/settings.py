@@ -11,7 +11,7 @@ from pathlib import Path
 from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
 from coord._client.common_name import common_name
-from coord._client.tls import Tls, read_pem
+from coord._client.tls import Tls, read_file
 from coord.errors import UsageError
 
 Password = str | Path | Callable[[], str]
@@ -96,7 +96,7 @@ class Settings:
         """The user name, or else the common name of the client certificate; empty if there is neither."""
         if self.user is None and self.tls is not None and self.tls.cert is not None:
             with suppress(UsageError):  # the file is being replaced; connecting reports a lasting problem
-                return common_name(read_pem(self.tls.cert))
+                return common_name(read_file(self.tls.cert))
         return self.user or ""
 
 

@@ -68,11 +68,11 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
         context.load_default_certs()
     else:
         try:
-            context.load_verify_locations(cadata=read_pem(tls.ca).decode("ascii", "ignore"))  # comments may be UTF-8
+            context.load_verify_locations(cadata=read_file(tls.ca).decode("ascii", "ignore"))  # comments may be UTF-8
         except (ssl.SSLError, ValueError) as error:
             raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
     if tls.cert is not None and tls.key is not None:
-        _load_client_certificate(context, read_pem(tls.cert), read_pem(tls.key))
+        _load_client_certificate(context, read_file(tls.cert), read_file(tls.key))
     return context
 
 
@@ -98,8 +98,8 @@ def _stamp(source: PathOrPem | None) -> int:
         return 0  # the file is being replaced
 
 
-def read_pem(source: PathOrPem) -> bytes:
-    """Return the content of a certificate or key, reading its file if necessary."""
+def read_file(source: PathOrPem) -> bytes:
+    """Return the content of a file. Bytes are returned unchanged."""
     if isinstance(source, bytes):
         return source
     try:

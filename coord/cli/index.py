@@ -46,7 +46,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Running a cluster": {
         "server": ("server:server", "Run the bundled server."),
         "local": ("local:app", "Show or stop the local server of this user."),
-        "cluster": ("cluster:app", "Run a test cluster on this machine."),
+        "cluster": ("cluster:app", "Set up a secure cluster, or run one for tests."),
         "member": ("members:app", "List, add, change and remove members."),
         "snapshot": ("snapshot:app", "Save and restore backups."),
         "recover": ("recover:recover", "Continue from a stopped member after losing the quorum."),

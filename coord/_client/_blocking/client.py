@@ -108,6 +108,8 @@ class Client(ClientBase, Recipes):
             namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
         self._server_address = server_address.find(url)
+        if folder := self._server_address.folder:
+            self._namespace, tls = self._namespace or folder.namespace, tls or folder.tls
         try:
             settings = connection_settings(
                 self._server_address.url, user, password, tls, self._server_address.use_variables

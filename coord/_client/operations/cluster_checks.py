@@ -12,7 +12,7 @@ from typing import Final
 
 from coord._client.address import Endpoint
 from coord._client.operations.findings import Finding
-from coord._client.tls import Tls, read_pem, ssl_context
+from coord._client.tls import Tls, read_file, ssl_context
 from coord._core.model import Alarm, ClusterMember, KeyspaceHash, ServerStatus
 
 DEFAULT_QUOTA: Final = 2 * 1024**3  # assumed for etcd before 3.6, which does not report its quota
@@ -118,7 +118,7 @@ def check_certificates(endpoints: Sequence[Endpoint], tls: Tls, timeout: float |
 
         for role, source in (("client", tls.cert), ("CA", tls.ca)):
             if source is not None:
-                dates = [each.not_valid_after_utc for each in x509.load_pem_x509_certificates(read_pem(source))]
+                dates = [each.not_valid_after_utc for each in x509.load_pem_x509_certificates(read_file(source))]
                 # A chain is valid until its first certificate expires, and a bundle of CAs until its last one does.
                 findings += _check_expiry("cluster", "", role, (max if role == "CA" else min)(dates).timestamp())
     return findings

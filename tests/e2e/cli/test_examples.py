@@ -15,6 +15,7 @@ import pytest
 
 import coord
 from coord.cli.index import EXAMPLES as TOP_LEVEL_EXAMPLES
+from coord.cli.main import app
 from coord.cli.parsing import Command
 from coord.server.run.embedded import EmbeddedServer
 from tests.conftest import make_server
@@ -42,7 +43,11 @@ RUNS_UNTIL_INTERRUPTED = {  # what it prints once it works, and the arguments th
     "gateway": ("ready", "--listen-addr 127.0.0.1:{port}"),
     "grpc-proxy": ("started gRPC proxy", "--listen-addr 127.0.0.1:{port}"),
 }
-FAILS = {"local status": "RUNNING", "member promote": "in sync with leader"}  # nothing runs there
+FAILS = {  # nothing runs there
+    "local status": "RUNNING",
+    "member promote": "in sync with leader",
+    "cluster add-user": "127.0.0.1:1",
+}
 
 
 def test_every_command_has_an_example() -> None:
@@ -80,6 +85,10 @@ def populate(client: coord.Client, name: str, stack: ExitStack) -> None:
         client.auth.grant_role("shop", "shop")
     if name.startswith("snapshot"):
         client.maintenance.snapshot("backup.db")
+    if name.startswith(("cluster add", "cluster renew")):
+        app.main(
+            ["cluster", "init", "prod", "a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21"], standalone_mode=False
+        )
     if name == "recover":
         with EmbeddedServer("data"):
             pass

@@ -1,0 +1,133 @@
+"""Creates keys and certificates for `coord cluster`. A path without a suffix stands for a .key and a .crt file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+from coord._system.files import make_private_directory, open_private, sync, sync_directory
+from coord.errors import UsageError
+
+try:
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+except ImportError as error:
+    raise UsageError("creating certificates requires the tls extra: pip install 'coord[tls]'") from error
+
+_CA_LIFETIME: Final = timedelta(days=3650)
+_LIFETIME: Final = timedelta(days=1825)
+_CLOCK_SKEW: Final = timedelta(hours=1)
+_PEM: Final = serialization.Encoding.PEM
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Replace a file atomically. Only this user can read it."""
+    make_private_directory(path.parent)
+    partial = path.with_name(f"{path.name}.part")
+    with open(open_private(partial, os.O_CREAT | os.O_TRUNC), "wb") as file:
+        file.write(content)
+        file.flush()
+        sync(file.fileno())
+    partial.replace(path)
+    sync_directory(path.parent)
+
+
+def create_ca(ca: Path) -> None:
+    """Create a certificate authority."""
+    key = _own_key(ca)
+    subject = _name(f"coord {ca.name}")
+    now = datetime.now(UTC)
+    builder = x509.CertificateBuilder(
+        subject, subject, key.public_key(), x509.random_serial_number(), now - _CLOCK_SKEW, now + _CA_LIFETIME
+    )
+    certificate = (
+        builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage(ca=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    write_private(ca.with_suffix(".crt"), certificate.public_bytes(_PEM))
+
+
+def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) -> None:
+    """Create a client certificate. With `hosts`, it is also their server certificate. An existing key is kept."""
+    purposes = [x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+    extensions: list[x509.ExtensionType] = [
+        x509.BasicConstraints(ca=False, path_length=None),
+        _key_usage(ca=False),
+        x509.AuthorityKeyIdentifier.from_issuer_public_key(_read_key(ca).public_key()),
+    ]
+    if hosts:
+        purposes.append(x509.ExtendedKeyUsageOID.SERVER_AUTH)
+        extensions.append(x509.SubjectAlternativeName(map(_alternative_name, hosts)))
+    extensions.append(x509.ExtendedKeyUsage(purposes))
+    _sign(ca, owner, _name(common_name), _own_key(owner).public_key(), extensions)
+
+
+def renew(ca: Path, owner: Path) -> datetime:
+    """Sign a certificate again, and return its new expiry time."""
+    old, issuer = _read_certificate(owner), _read_certificate(ca)
+    try:
+        old.verify_directly_issued_by(issuer)
+    except (ValueError, InvalidSignature) as error:
+        raise UsageError(f"{owner}.crt was not issued by {ca}.crt") from error
+    return _sign(ca, owner, old.subject, old.public_key(), [each.value for each in old.extensions])
+
+
+def _sign(ca: Path, owner: Path, subject: x509.Name, key: Any, extensions: Iterable[x509.ExtensionType]) -> datetime:
+    issuer, now = _read_certificate(ca), datetime.now(UTC)
+    expiry = min(now + _LIFETIME, issuer.not_valid_after_utc)  # so that the warnings about expiry cover the CA too
+    if expiry < now:
+        raise UsageError(f"{ca}.crt has expired")
+    builder = x509.CertificateBuilder(
+        issuer.subject, subject, key, x509.random_serial_number(), now - _CLOCK_SKEW, expiry
+    )
+    for each in extensions:
+        builder = builder.add_extension(each, critical=isinstance(each, x509.BasicConstraints | x509.KeyUsage))
+    write_private(owner.with_suffix(".crt"), builder.sign(_read_key(ca), hashes.SHA256()).public_bytes(_PEM))
+    return expiry
+
+
+def _own_key(owner: Path) -> Any:
+    if not owner.with_suffix(".key").exists():
+        key = ec.generate_private_key(ec.SECP256R1())
+        content = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        write_private(owner.with_suffix(".key"), content)
+    return _read_key(owner)
+
+
+def _read_key(owner: Path) -> Any:
+    try:
+        return serialization.load_pem_private_key(owner.with_suffix(".key").read_bytes(), None)
+    except (ValueError, TypeError) as error:
+        raise UsageError(f"{owner}.key is not an unencrypted key in PEM format") from error
+
+
+def _read_certificate(owner: Path) -> x509.Certificate:
+    try:
+        return x509.load_pem_x509_certificate(owner.with_suffix(".crt").read_bytes())
+    except ValueError as error:
+        raise UsageError(f"{owner}.crt is not a certificate in PEM format") from error
+
+
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)])
+
+
+def _alternative_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _key_usage(*, ca: bool) -> x509.KeyUsage:
+    unused = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
+    others = dict.fromkeys((*unused, "encipher_only", "decipher_only"), False)
+    return x509.KeyUsage(digital_signature=not ca, key_cert_sign=ca, crl_sign=ca, **others)

@@ -1,0 +1,151 @@
+"""The files that `coord cluster` writes. `tests/e2e/server/test_secure_cluster.py` runs clusters from them."""
+
+from __future__ import annotations
+
+import json
+import stat
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from cryptography import x509
+
+from coord.cli import certificates, cluster_folder
+from coord.server.config.file import from_file
+from coord.server.config.flags import build
+from tests.cli.test_main import run
+
+MEMBERS = ("a=a.test", "b=192.0.2.2:3379", "c=[2001:db8::3]")
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def settings(member: str) -> dict[str, Any]:
+    return dict(yaml.safe_load(Path("prod", member, "server.yaml").read_text()))
+
+
+def files(pattern: str = "*.*") -> dict[Path, bytes]:
+    return {each: each.read_bytes() for each in Path().rglob(pattern) if each.is_file()}
+
+
+def test_init_accepts_names_and_addresses(capsys):
+    code, out, _ = run(capsys, "cluster", "init", "prod", *MEMBERS)
+    assert (code, out.count("coord server --config-file /etc/coord/server.yaml")) == (0, 3)
+    assert [settings(name)["listen-peer-urls"] for name in "abc"] == [
+        "https://0.0.0.0:2380",
+        "https://192.0.2.2:3380",
+        "https://[2001:db8::3]:2380",
+    ]
+    assert {settings(name)["data-dir"] for name in "abc"} == {"/var/lib/coord/data"}
+    if sys.platform != "win32":
+        assert {stat.S_IMODE(each.stat().st_mode) for each in Path().rglob("*")} == {0o600, 0o700}
+
+
+def test_members_on_one_host_share_no_directory_or_port(capsys):
+    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=other", "--config-dir=/conf", "--data-dir=/srv")
+    run(capsys, "cluster", "add-member", "prod", "d=other:2389", "--config-dir=/conf", "--data-dir=/srv")
+    assert [
+        (each["peer-transport-security"]["key-file"], each["data-dir"], each["listen-metrics-urls"])
+        for each in map(settings, "abcd")
+    ] == [
+        ("/conf/a/tls.key", "/srv/data-a", "http://0.0.0.0:2381"),
+        ("/conf/b/tls.key", "/srv/data-b", "http://0.0.0.0:2391"),
+        ("/conf/tls.key", "/srv/data", "http://0.0.0.0:2381"),
+        ("/conf/d/tls.key", "/srv/data-d", "http://0.0.0.0:2391"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("third", "message"),
+    [
+        ("--config-dir=/x", "at least three"),
+        ("--data-dir=data", "absolute"),
+        ("c", "NAME=HOST"),
+        ("c=h:0", "invalid port"),
+        ("c=h:65535", "port up to"),
+        ("c=h,i", "host name or IP"),
+        ("c=0.0.0.0", "host name or IP"),
+        ("c=192.0.2.300", "host name or IP"),
+        ("c=http://h", "NAME=HOST"),
+        ("c=a:2381", "share a host"),
+        ("a=h", "already has"),
+        ("ca=h", "reserved"),
+        ("root=h", "reserved"),
+        ("C=h", "lowercase"),
+        ("../c=h", "lowercase"),
+    ],
+)
+def test_a_refused_init_leaves_nothing(capsys, third, message):
+    code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b", third)
+    assert (code, message in err, list(Path().iterdir())) == (2, True, []), err
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("init prod x=x y=y z=z", "already exists"),
+        ("add-member prod a=h", "already has"),
+        ("add-member prod/a d=h", "members.key is missing"),
+        ("add-user prod a --prefix a/", "already has"),
+        ("add-user prod ca --prefix a/", "reserved"),
+        ("add-user prod root --prefix a/", "reserved"),
+        ("add-user prod shop --prefix shop", "slash"),
+        ("add-user prod shop", "--prefix"),
+    ],
+)
+def test_a_refused_command_changes_nothing(capsys, words, message):
+    run(capsys, "cluster", "init", "prod", "a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21")
+    before = files()
+    code, _, err = run(capsys, "cluster", *words.split())
+    assert (code, message in err, files()) == (2, True, before), err
+
+
+@pytest.mark.parametrize("command", ["init prod a=a b=b c=c", "add-member prod d=d", "renew prod"])
+def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command):
+    if not command.startswith("init"):
+        run(capsys, "cluster", "init", "prod", *MEMBERS)
+    write, allowed = certificates.write_private, 0
+
+    def write_or_interrupt(path: Path, content: bytes) -> None:
+        nonlocal allowed
+        if (allowed := allowed - 1) < 0:
+            raise KeyboardInterrupt
+        write(path, content)
+
+    monkeypatch.setattr(certificates, "write_private", write_or_interrupt)
+    monkeypatch.setattr(cluster_folder, "write_private", write_or_interrupt)
+    for allowed in range(30):  # noqa: B007 - the function above reads it
+        keys = files("*.key")
+        code, _, err = run(capsys, "cluster", *command.split())
+        assert keys.items() <= files("*.key").items()
+        if code == 0:
+            return
+        assert code == 130, err
+    pytest.fail("it never finished")
+
+
+def test_an_added_member_can_only_join(capsys):
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run(capsys, "cluster", "add-member", "prod", "d=d.test")
+    assert [build(from_file(f"prod/{name}/server.yaml")).may_found for name in "ad"] == [True, False]
+    assert json.loads(Path("prod/root/client.json").read_text())["endpoints"][3:] == ["https://d.test:2379"]
+
+
+def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    before = files()
+    monkeypatch.setattr(certificates, "_LIFETIME", certificates._CA_LIFETIME * 2)
+    assert run(capsys, "cluster", "renew", "prod")[0] == 0
+    changed = sorted(path for path, content in files().items() if content != before[path])
+    assert changed == [Path("prod", name, "tls.crt") for name in ("a", "b", "c", "root")]
+    old, new, ca = map(
+        x509.load_pem_x509_certificate,
+        (before[changed[0]], changed[0].read_bytes(), before[Path("prod/ca/members.crt")]),
+    )
+    assert (new.subject, new.public_key(), [*new.extensions]) == (old.subject, old.public_key(), [*old.extensions])
+    assert new.not_valid_after_utc == ca.not_valid_after_utc
