@@ -71,7 +71,6 @@ if TYPE_CHECKING:
     from coord._client.default_client.blocking import connect_as_default as connect_as_default
     from coord._client.default_client.blocking import default_client as default_client
     from coord._client.default_client.blocking import use_as_default as use_as_default
-    from coord._client.history.file import HistoryFile as HistoryFile
     from coord._client.tls import Tls as Tls
     from coord._core.model import DEFAULT as DEFAULT
     from coord._core.model import ConnectionState as ConnectionState

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from coord._client.client import AsyncClient as Client
     from coord._client.default_client.aio import connect, connect_as_default, default_client, use_as_default
     from coord._client.default_client.blocking import configure
-    from coord._client.history.file import HistoryFile
     from coord._client.tls import Tls
     from coord._core.model import DEFAULT, ConnectionState, KeyValue
     from coord._core.shutdown import shutdown
@@ -103,7 +102,6 @@ if TYPE_CHECKING:
         "CoordError",
         "Election",
         "Guard",
-        "HistoryFile",
         "Instance",
         "Job",
         "JobLost",

@@ -1,11 +1,9 @@
-"""coord history: show or record what has happened to locks and other recipes."""
+"""coord history: show what has happened to locks and other recipes."""
 
 from __future__ import annotations
 
 import re
-import signal
 import sys
-import threading
 import time
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
@@ -16,7 +14,7 @@ import click
 import coord
 from coord.cli import output
 from coord.cli.options import Options
-from coord.cli.parsing import DURATION, Group
+from coord.cli.parsing import DURATION, Command
 from coord.errors import PermissionDenied
 
 if TYPE_CHECKING:
@@ -43,30 +41,15 @@ class _Moment(click.ParamType[float]):
             self.fail(f"{value!r} is not a duration or a time, such as 1h, 03:12 or 2026-01-31T03:12", param, ctx)
 
 
-class _ShowByDefault(Group):
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        is_named = bool(args) and args[0] in (*self.commands, *ctx.help_option_names)
-        return super().parse_args(ctx, args if is_named else ["show", *args])
-
-
-@click.group("history", cls=_ShowByDefault)
-def app() -> None:
-    """Show or record what has happened to locks, elections, services, configurations and jobs.
-
-    The word "show" can be left out: coord history NAME --since 1h. See coord history show --help for all options.
-    """
-
-
-@app.command(example="coord history --since 1h\ncoord history show invoices --since 03:10 --until 03:15")
+@click.command(cls=Command, example="coord history --since 1h\ncoord history invoices --since 03:10 --until 03:15")
 @click.argument("name", required=False, help="A lock, election, service, configuration, queue or periodic job.")
 @click.option("--since", type=_Moment(), help="From this time: 1h (ago), 03:12 or 2026-01-31T03:12.")
 @click.option("--until", type=_Moment(), help="Up to this time.")
 @click.option("--grep", "text", default="", metavar="TEXT", help="Only events that mention this, such as a host.")
-@click.option("--all", "everything", is_flag=True, help="Go back to the last compaction, or read the whole file.")
+@click.option("--all", "everything", is_flag=True, help="Go back to the last compaction.")
 @click.option("--follow", "-f", is_flag=True, help="Keep printing events as they happen.")
-@click.option("--file", metavar="FILE", help="Read a recorded history instead of the cluster.")
 @click.pass_obj
-def show(
+def history(
     options: Options,
     name: str | None,
     since: float | None,
@@ -74,52 +57,20 @@ def show(
     text: str,
     everything: bool,
     follow: bool,
-    file: str | None,
 ) -> None:
     """Show what has happened, in order of revision.
 
     This replays the last 100,000 revisions for one name, or 20,000 for everything, and needs no setup. Where the store
     has no time for an event, it shows between which times the event happened.
     """
-    if follow and (file is not None or until is not None):
-        raise click.UsageError("--follow cannot be combined with --file or --until")
-    if file is not None:
-        limit: dict[str, Any] = {"limit": None} if everything else {}
-        _print_history(options, coord.HistoryFile(file).read(name, since=since, until=until, **limit), text)
-        return
+    if follow and until is not None:
+        raise click.UsageError("--follow cannot be combined with --until")
     with options.connect() as client:
-        history = _replay(client, name, everything=everything)
-        _print_history(options, history.select(since=since, until=until), text)
-        for part in client.follow_history(name, after=history.revision) if follow else ():
+        found = _replay(client, name, everything=everything)
+        _print_history(options, found.select(since=since, until=until), text)
+        for part in client.follow_history(name, after=found.revision) if follow else ():
             if (selected := part.select(text=text)).events:
                 _print_events(options, selected, {})
-
-
-@app.command(example="coord history record history.db --retention 7d")
-@click.argument("file", help="The SQLite file. It is created with mode 0600, or continued.")
-@click.option("--retention", type=DURATION, default="30d", help="Delete events that are older than this.")
-@click.option("--max-size", type=click.IntRange(min=1), default=1000, metavar="MB", help="Size limit of the file.")
-@click.pass_obj
-def record(options: Options, file: str, retention: float, max_size: int) -> None:
-    """Record the history in a file, with exact times, until interrupted.
-
-    The file belongs to one cluster and namespace, and contains no values, payloads or error messages. Read it with
-    coord history --file or coord ui --history.
-    """
-    started, stopped = threading.Event(), threading.Event()
-
-    def report(part: EventHistory) -> None:
-        if not started.is_set():
-            started.set()
-            output.line(f"recording to {file} from revision {part.first_revision}")
-        for gap in (each for each in part.events if each.action == "gap"):
-            output.problem(f"Warning: {gap.message}")
-
-    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
-    with options.connect() as client:
-        coord.HistoryFile(file).record(
-            client, retention=retention, max_size=max_size * 1_000_000, stop=stopped.is_set, on_recorded=report
-        )
 
 
 def _replay(client: Client, name: str | None, *, everything: bool) -> EventHistory:

@@ -35,7 +35,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Inspection": {
         "ui": ("ui:ui", "Serve the web console."),
         "doctor": ("operations:doctor", "Find problems and suggest fixes."),
-        "history": ("history:app", "Show or record what has happened, such as who held a lock."),
+        "history": ("history:history", "Show what has happened, such as who held a lock."),
         "list": ("operations:list_objects", "List locks, services, queues and other objects."),
         "locks": ("locks:locks", "List the holders and waiters of locks, and deadlocks."),
         "services": ("services:services", "List the registered instances."),

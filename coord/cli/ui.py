@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 @click.option("--port", type=click.IntRange(min=0, max=65535), default=2378, help="Port; 0 picks a free one.")
 @click.option("--write", is_flag=True, help="Allow changes. Each is confirmed and logged.")
 @click.option("--show-values", is_flag=True, help='Start with "Show values" turned on.')
-@click.option("--history", type=click.Path(exists=True, dir_okay=False), help="A file from coord history record.")
 @click.option("--browser/--no-browser", default=True, help="Open the console in a browser, unless --token-file is set.")
 @click.option(
     "--token-file",

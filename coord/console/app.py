@@ -19,7 +19,6 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from coord import HistoryFile
 from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
@@ -77,7 +76,6 @@ class Console:
         tls: Certificates for https endpoints.
         write: Allow changes.
         show_values: Start each session with "Show values" turned on.
-        history: A file from ``coord history record``. Only users who may read the whole namespace see it.
         token: The secret that a browser must present once, as ``?token=...``. Random by default.
         allowed_hosts: The host names, without ports, under which the console may be reached.
         public_url: The URL that browsers use, if there is a proxy. Its host is allowed, and no other Origin.
@@ -96,7 +94,6 @@ class Console:
         tls: Tls | None = None,
         write: bool = False,
         show_values: bool = False,
-        history: str | os.PathLike[str] | None = None,
         token: str | None = None,
         allowed_hosts: Collection[str] = LOOPBACK_HOSTS,
         public_url: str | None = None,
@@ -107,7 +104,6 @@ class Console:
         if len(self.token) < _MIN_TOKEN_LENGTH:
             raise UsageError(f"token must have at least {_MIN_TOKEN_LENGTH} characters")
         self._write = write
-        self._history = None if history is None else HistoryFile(history)
         self._show_values = show_values
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
         self.public_url = None if public_url is None else normalize_url(public_url)
@@ -204,7 +200,7 @@ class Console:
                 audit_log.info("%r from %s: logged in with the certificate", session.account.user, _peer(request))
         values = Values(session.account.feed.schemas, session.show_values, session.revealed)
         page = PageRequest(session.account, params, _base(request), path, _peer(request), values)
-        page = replace(page, is_refresh="x-refresh" in request.headers, history_file=self._history)
+        page = replace(page, is_refresh="x-refresh" in request.headers)
         if request.method == "POST" and path == "values":
             _set_visibility(session, page)
             return self._redirect(request, session, session.target)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
-from coord import HistoryFile, aio
+from coord import aio
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.formatting import encode_params, to_bytes
@@ -45,7 +45,6 @@ class PageRequest:
     peer: str
     values: Values
     is_refresh: bool = False
-    history_file: HistoryFile | None = None
 
     @property
     def client(self) -> aio.Client:
@@ -59,11 +58,6 @@ class PageRequest:
             return f"{self.client.user or getpass.getuser()} (console)"
         except (KeyError, OSError):  # the user ID has no name, as in some containers
             return "console"
-
-    @property
-    def recording(self) -> HistoryFile | None:
-        """The recorded history, if there is one and the user may read the whole namespace."""
-        return None if self.account.feed.restricted else self.history_file
 
     def text(self, name: str) -> str:
         """Return a parameter, or an empty string."""

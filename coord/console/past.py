@@ -1,4 +1,4 @@
-"""Finds the history that a page shows: in the recorded file if there is one, or else in a replay."""
+"""Finds the history that a page shows."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
-from coord import HistoryFile
 from coord.console.page import PageRequest
 from coord.console.replays import Replay
 from coord.console.times import parse_time
@@ -27,7 +26,6 @@ class Past(Generic[T]):
         derived: What the page has computed from it.
         since: The start of the time range, if it has one.
         until: Its end.
-        recorded: Whether it comes from the file, which may end before the present.
         percent: The progress of the replay; None while it waits for another one.
         problem: A sentence for the user.
     """
@@ -36,7 +34,6 @@ class Past(Generic[T]):
     derived: T | None = None
     since: float | None = None
     until: float | None = None
-    recorded: bool = False
     percent: int | None = 0
     problem: str = ""
 
@@ -47,27 +44,9 @@ async def load(page: PageRequest, name: str | None, derive: Callable[[EventHisto
         since, until = parse_time(page.text("since")), parse_time(page.text("until"))
         if since is not None and until is not None and since > until:
             raise UsageError("the time range ends before it begins")
-        if page.recording is not None and page.text("source") != "store":
-            return await _from_file(page, page.recording, name, Past(since=since, until=until, recorded=True), derive)
         return await _from_store(page, name, Past(since=since, until=until), derive)
     except UsageError as error:
         return Past(problem=f"The history cannot be shown: {error}.")
-
-
-async def _from_file(
-    page: PageRequest, file: HistoryFile, name: str | None, past: Past[T], derive: Callable[[EventHistory], T]
-) -> Past[T]:
-    known = page.account.status.header  # it is still available during an outage
-    header = known if known.cluster_id else (await page.client.range(b"coord", count_only=True)).header
-    source = header.cluster_id, page.client.namespace
-
-    def read() -> Past[T]:
-        history = file.read(name, since=past.since, until=past.until)
-        if (history.cluster_id, history.namespace) != source:
-            raise UsageError("the recording belongs to another cluster or namespace")
-        return replace(past, history=history, derived=derive(history))
-
-    return await _shared(page, read, int(time.time())) or past
 
 
 async def _from_store(
@@ -100,7 +79,7 @@ async def _replay(page: PageRequest, name: str | None) -> Replay | None:
 
 
 async def _shared(page: PageRequest, compute: Callable[[], Past[T]], version: object) -> Past[T] | None:
-    query = (page.text(each) for each in ("name", "kind", "source", "since", "until", "group", "q"))
+    query = (page.text(each) for each in ("name", "kind", "since", "until", "group", "q"))
     key = (page.path, *query, *page.account.feed.ranges)
     return await page.account.cache.get(key, lambda: asyncio.to_thread(compute), version)
 

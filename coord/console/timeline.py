@@ -21,7 +21,7 @@ _DAY: Final = 86400
 
 @dataclass(frozen=True, slots=True)
 class Stay:
-    """A tenure and the time up to which it lasted. Its end is "unrecorded" after a gap, or after a recording's end."""
+    """A tenure and the time up to which it lasted. Its end is "unrecorded" after a gap."""
 
     tenure: Tenure
     state: Literal["ended", "present", "unrecorded"]

@@ -38,7 +38,7 @@ class HistoryEvent(NamedTuple):
         fence: The fencing token that a holder has or a waiter would get, otherwise 0.
         earliest: The Unix time before which it did not happen; None if unknown.
         latest: The Unix time by which it had happened; None if unknown.
-        detail: An error message, which may contain secrets. It is not recorded in files.
+        detail: An error message, which may contain secrets.
     """
 
     revision: int

@@ -10,7 +10,6 @@ import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -142,7 +141,7 @@ def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, ot
     assert [each.fence for each in history.tenures()] == [guard.fence] * 2
 
 
-def test_the_other_recipes_and_what_a_file_keeps(client: coord.Client, other: coord.Client, tmp_path: Path) -> None:
+def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
     named_lease(other)
     other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
     client.drains("orders").add(reason="upgrade")
@@ -177,20 +176,15 @@ def test_the_other_recipes_and_what_a_file_keeps(client: coord.Client, other: co
         assert expected in told
     assert actions(client.history("orders"))[:2] == ["registered", "drained"]
     assert [each.action for each in history.events if "hunter2" in each.detail] == ["failed", "failed"]
-    coord.HistoryFile(tmp_path / "history.db").record(client, stop=lambda: True)
-    assert b"KeyError" in (stored := (tmp_path / "history.db").read_bytes())
-    assert b"hunter2" not in stored
 
 
-def test_foreign_values_are_no_error(client: coord.Client, tmp_path: Path) -> None:
+def test_foreign_values_are_no_error(client: coord.Client) -> None:
     lease = client.lease.grant(600).id
     keys = ("processes/1", "services/a/b", "services/a/!drain/", "config/a/1", "config-status/a/1", "every/a/runs/1")
     for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
         for key in (*(f"coord/{each}" for each in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
             client.put(key, value.encode(errors="surrogateescape"), lease=lease)
-    file = coord.HistoryFile(tmp_path / "history.db")
-    file.record(client, stop=lambda: True)
-    assert "\n".join(each.message for each in file.read().events).encode()
+    assert "\n".join(each.message for each in client.history().events).encode()
 
 
 def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client) -> None:
@@ -205,21 +199,16 @@ def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
 
 
-def test_a_range_of_time_includes_who_held_throughout(client: coord.Client, tmp_path: Path) -> None:
+def test_a_range_of_time_includes_who_held_throughout(client: coord.Client) -> None:
     lease, now = client.lease.grant(600).id, time.time()
     for number, (name, age) in enumerate([("early", 500), ("long", 400), ("tick", 300), ("late", 100)]):
         owner = json.dumps({"host": name, "pid": 1, "client": "a", "since": now - age})
         client.put(key := f"{name}/{lease:x}-{number}", owner, lease=lease)
         if name == "early":
             client.delete(key)
-    file = coord.HistoryFile(tmp_path / "history.db")
-    file.record(client, stop=lambda: True)
-    for history in (
-        client.history().select(since=now - 250, until=now - 200),
-        file.read(since=now - 250, until=now - 200),
-    ):
-        assert [each.name for each in history.tenures()] == ["long", "tick"]
-    assert {each.name for each in file.read().select(text="TICK").events} == {"tick"}
+    history = client.history().select(since=now - 250, until=now - 200)
+    assert [each.name for each in history.tenures()] == ["long", "tick"]
+    assert {each.name for each in client.history().select(text="TICK").events} == {"tick"}
 
 
 def test_following_does_not_take_an_old_event_for_a_live_one(client: coord.Client) -> None:
@@ -264,12 +253,11 @@ def test_the_process_key_is_minimal_and_can_be_turned_off(
         assert (item.lease, item.version, set(json.loads(item.value))) == (lease, 1, {"host", "pid", "started"})
 
 
-def test_compaction_and_permissions(server_kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    file = coord.HistoryFile(tmp_path / "history.db")
+def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureFixture) -> None:
     with make_server(server_kind, flags=(*QUICK, "--bcrypt-cost=4")) as server:
         with coord.connect(server.start().endpoint) as client:
             first = join(client, "invoices")
-            file.record(client, stop=lambda: True)
+            before = client.history("invoices")
             join(client, "invoices")
             client.compact(compacted := client.delete(first).header.revision)
             history = client.history("invoices", max_revisions=None)
@@ -278,9 +266,9 @@ def test_compaction_and_permissions(server_kind: str, tmp_path: Path, caplog: py
                 compacted + 1,
                 ["holding"],
             )
-            file.record(client, stop=lambda: True)
-            assert actions(file.read("invoices")) == ["requested", "acquired", "gap", "holding"]
-            assert [each.ended and each.ended.action for each in file.read().tenures()] == ["gap", None]
+            resumed = before.extended(next(client.follow_history("invoices", after=before.revision)))
+            assert actions(resumed) == ["requested", "acquired", "gap", "holding"]
+            assert [each.ended and each.ended.action for each in resumed.tenures()] == ["gap", None]
 
             for user, role in (("root", "root"), ("shop", "shop")):
                 client.auth.add_role(role)

@@ -1,22 +1,17 @@
-"""`coord history` and its recorder, and the history of processes that are killed, on every server."""
+"""`coord history`, and the history of processes that are killed, on every server."""
 
 from __future__ import annotations
 
 import json
 import os
 import random
-import signal
 import socket
-import stat
 import threading
-import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 import coord
-from coord.errors import UsageError
 from tests.e2e.support import actors
 from tests.support.waiting import until
 
@@ -74,57 +69,3 @@ def test_the_command_prints_sentences_or_json(client: coord.Client, environment:
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
     document = json.loads(run(environment, "history", "scheduler", "-w", "json")[-1])
     assert [each["action"] for each in document["events"]] == ["requested", "acquired", "released"]
-
-
-def test_a_killed_recorder_resumes(client: coord.Client, environment: dict[str, str], tmp_path: Path) -> None:
-    file, fences = coord.HistoryFile(path := tmp_path / "history.db"), list[int]()
-
-    def cycle() -> None:
-        with client.lock("invoices") as guard:
-            fences.append(guard.fence)
-
-    def is_recorded() -> bool:
-        return [each.fence for each in file.read().tenures() if each.ended] == fences
-
-    for end in (signal.SIGKILL, signal.SIGTERM):
-        cycle()
-        with actors.coord("history", "record", str(path), environment=environment) as recorder:
-            recorder.wait_for("recording to", 60)
-            cycle()
-            until(is_recorded, "both cycles")
-            recorder.signal(end)
-            assert recorder.end() == (0 if end == signal.SIGTERM else -end)
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert len(run({}, "history", "invoices", "--file", str(path))) == 1 + 3 * len(fences)
-
-
-def test_a_file_refuses_other_sources_and_recorders(client: coord.Client, endpoint: str, tmp_path: Path) -> None:
-    file = coord.HistoryFile(tmp_path / "history.db")
-
-    def overtake() -> bool:
-        client.put("key", "")
-        file.record(client, stop=lambda: file.read().revision >= client.range("key").items[0].mod_revision)
-        return False
-
-    with pytest.raises(UsageError, match="another recorder"):
-        file.record(client, stop=overtake)
-    with coord.connect(endpoint, namespace="elsewhere/") as other, pytest.raises(UsageError, match="belongs to"):
-        file.record(other)
-    (notes := tmp_path / "notes").write_text("important")
-    with pytest.raises(UsageError, match="recorded history"):
-        coord.HistoryFile(notes).record(client)
-    assert notes.read_text() == "important"
-
-
-def test_a_file_keeps_to_its_retention_and_size(client: coord.Client, tmp_path: Path) -> None:
-    lease, now = client.lease.grant(600).id, time.time()
-    for number in range(100):
-        owner = json.dumps({"host": "h" * 500, "pid": 1, "client": "a", "since": now - (9000 if number < 2 else 0)})
-        client.put(f"lock-{number}/{lease:x}", owner, lease=lease)
-    file = coord.HistoryFile(path := tmp_path / "history.db")
-    file.record(client, retention="1h", stop=lambda: True)
-    assert file.read().events[0].name == "lock-2"
-    file.record(client, max_size=100_000, stop=lambda: True)
-    kept = file.read()
-    assert path.stat().st_size <= 100_000
-    assert (kept.events[-1].name, kept.first_revision <= kept.events[0].revision) == ("lock-99", True)

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from coord.recipes._base.events import HistoryEvent
 
-HistoryStart = Literal["start", "compaction", "limit", "recording"]
+HistoryStart = Literal["start", "compaction", "limit"]
 
 ENDINGS: Final = frozenset({"released", "lease_ended", "broken", "ended", "withdrew"})
 CONTENDED: Final = frozenset({"lock", "rwlock", "semaphore", "election"})
@@ -17,7 +17,6 @@ _REASONS: Final = {
     "start": "when the store was created",
     "compaction": "because older revisions were compacted",
     "limit": "because the number of revisions to read was limited",
-    "recording": "where the recording begins",
 }
 
 
@@ -54,11 +53,9 @@ class EventHistory:
         events: The events in order of revision. Those who already held or waited at the beginning come first.
         first_revision: The first revision that is covered.
         revision: The last revision that is covered.
-        begins: Why nothing older is included: this is the "start" of the store, there was a "compaction", a "limit"
-            was reached, or the "recording" has no more.
+        begins: Why nothing older is included: this is the "start" of the store, there was a "compaction", or a "limit"
+            was reached.
         complete: False if some keys were skipped because the user may not read them.
-        cluster_id: ID of the cluster.
-        namespace: The client's namespace.
     """
 
     events: tuple[HistoryEvent, ...]
@@ -66,8 +63,6 @@ class EventHistory:
     revision: int
     begins: HistoryStart
     complete: bool
-    cluster_id: int
-    namespace: bytes
 
     def describe_start(self) -> str:
         """Return a sentence that says where the history begins, and why."""

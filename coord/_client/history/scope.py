@@ -43,7 +43,6 @@ class Scope:
     timeout: Timeout
     ranges: tuple[KeyRange, ...] = ()
     complete: bool = True
-    cluster_id: int = 0
 
     async def open(self) -> int:
         """Find the readable ranges, and return the current revision.
@@ -58,9 +57,7 @@ class Scope:
         readable = [ALL_KEYS] if self.name is None else [each for each in wanted if await self.may_read(each)]
         self.complete = readable == wanted
         self.ranges = tuple(readable or wanted)  # if nothing is readable, the next request raises the server's error
-        header = await self.header()
-        self.cluster_id = header.cluster_id
-        return header.revision
+        return (await self.header()).revision
 
     async def may_read(self, keys: KeyRange) -> bool:
         """Return whether the user may read a range."""
@@ -105,7 +102,7 @@ class Scope:
 
     def history(self, events: Iterable[HistoryEvent], after: int, revision: int, begins: HistoryStart) -> EventHistory:
         """Return the history that consists of those events that concern this scope."""
-        found = EventHistory(tuple(events), after + 1, revision, begins, self.complete, self.cluster_id, self.namespace)
+        found = EventHistory(tuple(events), after + 1, revision, begins, self.complete)
         return found if self.name is None else found.select(name=as_text(self.name))
 
     async def _read(self, request: Get) -> RangeResult:

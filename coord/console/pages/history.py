@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -58,8 +58,8 @@ async def history(page: PageRequest) -> dict[str, Any]:
     }
 
 
-async def lock_history(page: PageRequest, present: Mapping[int, bool]) -> dict[str, Any]:
-    """Return the variables of a lock's timeline. `present` says by fencing token who holds it and who waits."""
+async def lock_history(page: PageRequest) -> dict[str, Any]:
+    """Return the variables of a lock's timeline."""
 
     def last_ended_first(found: EventHistory) -> list[Tenure]:
         kinds = ("lock", "election") if page.text("kind") == "lock" else (page.text("kind"),)  # they share their keys
@@ -72,8 +72,7 @@ async def lock_history(page: PageRequest, present: Mapping[int, bool]) -> dict[s
     def stay(tenure: Tenure) -> Stay:
         if tenure.ended is not None and tenure.ended.action != "gap":
             return Stay(tenure, "ended", bounds_of(tenure.ended))
-        unchanged = not loaded.recorded or present.get(tenure.fence) == (tenure.acquired is not None)
-        if tenure.ended is None and unchanged:
+        if tenure.ended is None:
             return Stay(tenure, "present", Bounds(now, now))
         return Stay(tenure, "unrecorded", Bounds())
 

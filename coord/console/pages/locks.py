@@ -49,7 +49,7 @@ async def lock(page: PageRequest) -> dict[str, Any]:
         "complete": index.complete,
         "diagram": wait_diagram([each for each in index.graph.locks if each.name in related], deadlocked),
         "processes": await page.account.processes(),
-        **await lock_history(page, {each.create_revision: each.holds for each in found.contenders} if found else {}),
+        **await lock_history(page),
     }
 
 

@@ -35,7 +35,6 @@ NEEDS_PORTS = ("member", "move-leader", "mirror", "gateway", "grpc-proxy", "stat
 RUNS_UNTIL_INTERRUPTED = {  # what it prints once it works, and the arguments that keep it off well-known ports
     "watch": ("PUT", ""),
     "elect": ("host-a", ""),
-    "history record": ("recording to", ""),
     "ui": ("token=", ""),
     "mirror": ("following changes", ""),
     "cluster start": ("export COORD_ENDPOINTS", ""),

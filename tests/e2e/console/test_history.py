@@ -1,4 +1,4 @@
-"""The page of all events, timelines, the replay cache and recorded files."""
+"""The page of all events, timelines and the replay cache."""
 
 import asyncio
 import html
@@ -131,31 +131,15 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
     assert replays == ["slow", None]
 
 
-def test_a_recording_outlives_compaction_and_belongs_to_one_namespace(store, tmp_path):
-    hold_in_turn(store, "invoices")
-    contend(store, store.lease.grant(600).id, "invoices", "web-3", 402)
-    coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
-    store.delete(store.lock_graph("invoices").locks[0].holders[0].key)
-    store.compact(store.put("later", "").header.revision)
-    with mounted(store, history=tmp_path / "history.db") as browser:
-        page = loaded(browser, "lock?name=invoices")
-        assert ["not recorded" in row for row in rows(page, "Holders and waiters")] == [True, True, False]
-        assert "web-1" in loaded(browser, "history")
-        assert "web-1" not in follow(browser, page, "Store")
-    with mounted(store, history=tmp_path / "history.db", namespace="other/") as browser:
-        page = loaded(browser, "history")
-        assert ("web-1" in page, "another cluster or namespace" in page) == (False, True)
-
-
-def test_users_see_only_the_history_that_they_may_read(store, tmp_path):
+def test_users_see_only_the_history_that_they_may_read(store):
     def log_in(user: str):
-        browser = stack.enter_context(mounted(store, history=tmp_path / "history.db"))
+        browser = stack.enter_context(mounted(store))
         browser.post("login", data=hidden_fields(browser.get("").text) | {"user": user, "password": "password"})
         return browser
 
     def everything(browser) -> str:
-        paths = ("history?", "history?name=classified&", "lock?name=classified&")
-        return "".join(loaded(browser, f"{path}source={source}") for path in paths for source in ("", "store"))
+        paths = ("history", "history?name=classified", "lock?name=classified")
+        return "".join(loaded(browser, path) for path in paths)
 
     for user in ("root", "ana"):
         store.auth.add_user(user, "password")
@@ -165,7 +149,6 @@ def test_users_see_only_the_history_that_they_may_read(store, tmp_path):
     store.auth.grant("ana", "", prefix=True, access=Access.READ)
     contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
     hold_in_turn(store, "ana/lock")
-    coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
     store.auth.enable()
     with ExitStack() as stack:
         root = stack.enter_context(coord.connect(store.endpoints, user="root", password="password"))
@@ -174,12 +157,11 @@ def test_users_see_only_the_history_that_they_may_read(store, tmp_path):
         root.auth.revoke("ana", "", prefix=True)
         until(lambda: "may not read" in ana.get("history").text, "the console has noticed")
         assert "hidden-host" not in everything(ana)
-        page = loaded(ana, "lock?name=ana/lock")
-        assert ("web-1" in page, "Recording" in page) == (True, False)
+        assert "web-1" in loaded(ana, "lock?name=ana/lock")
         assert ana.get("queue-job?name=mail&id=1").status_code == 403
 
 
-def test_an_outage_does_not_restore_revoked_access(fresh_server, tmp_path):
+def test_an_outage_does_not_restore_revoked_access(fresh_server):
     server = fresh_server()
     with coord.connect(server.endpoint) as store:
         for user in ("root", "ana"):
@@ -188,9 +170,8 @@ def test_an_outage_does_not_restore_revoked_access(fresh_server, tmp_path):
             store.auth.grant_role(user, user)
         store.auth.grant("ana", "", prefix=True, access=Access.READ)
         contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
-        coord.HistoryFile(tmp_path / "history.db").record(store, stop=lambda: True)
         store.auth.enable()
-        with mounted(store, history=tmp_path / "history.db") as ana:
+        with mounted(store) as ana:
             ana.post("login", data=hidden_fields(ana.get("").text) | {"user": "ana", "password": "password"})
             assert "hidden-host" in loaded(ana, "history")
             with coord.connect(server.endpoint, user="root", password="password") as root:
