@@ -35,7 +35,6 @@ CoordError
 ├── TxnConflict
 ├── NotOwner (RuntimeError, ValueError)
 ├── PutIncomplete
-├── NoCandidate
 ├── OutOfBounds (ValueError)
 ├── AlreadyRunning
 ├── AlreadyDone
@@ -180,12 +179,7 @@ class OutcomeUnknown(RequestError):
     """A write was sent but no response arrived, so it may or may not have been applied. Read before retrying.
 
     Retry the write without reading first only if applying it twice is harmless.
-
-    Attributes:
-        name: Name of the election whose leadership was to be transferred.
     """
-
-    name: str = ""
 
     outcome_known = False
 
@@ -452,18 +446,6 @@ class PutIncomplete(CoordError):
     in_doubt: int = 0
 
     outcome_known = False
-
-
-class NoCandidate(CoordError):
-    """Leadership cannot be transferred because the requested candidate does not exist. The leader is unchanged.
-
-    List the candidates again and choose one of them.
-
-    Attributes:
-        name: Name of the election.
-    """
-
-    name: str = ""
 
 
 class OutOfBounds(CoordError, ValueError):

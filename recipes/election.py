@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import enum
 import logging
-import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -23,11 +22,11 @@ from coord._core.backend import Backend, Session, Ticket, Watching, WatchTarget
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.callables import async_call, async_check_callback, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
-from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, to_bytes
 from coord._core.misuse import async_context_manager
-from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.signals import exit_on_sigterm
 from coord._core.subtasks import async_call_in_subtask, ended_itself
 from coord.errors import (
@@ -38,21 +37,17 @@ from coord.errors import (
     LeadershipLost,
     LeaseLost,
     LockTimeout,
-    NoCandidate,
     NotOwner,
-    OutcomeUnknown,
     UsageError,
-    WaitTimeout,
 )
-from coord.ops import Delete, Get, Order, Target, Txn
+from coord.ops import Get
 from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
-from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import all_of, is_contender
 from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.owner import OwnerInfo, describe_candidate, parse_owner
-from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, retry_forever, timeout_error
+from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, retry_forever
 from coord.recipes._base.wait_queue import Ownership, WaitQueue, election_rules, with_session
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 
@@ -65,15 +60,8 @@ L = TypeVar("L", bound="LeadershipBase")
 
 CandidateValue = str | bytes | None
 
-MAX_DELETIONS: Final = 100
-"""The maximum number of deletions per transaction. etcd rejects more than 128 operations."""
-
 NOTHING_REPORTED: Final = object()
 """An observer's state before its first report. None cannot be used, because it means that there is no leader."""
-
-# The keys of coord's candidates have a number after the lease ID, unlike those of Go's candidates.
-_COORD_CANDIDATE: Final = re.compile(rb"-?[0-9a-f]{1,16}-[0-9a-f]+")
-
 
 # --- Candidates
 
@@ -111,11 +99,6 @@ class Candidate:
         """The candidate's process, if the candidate campaigned without a value."""
         return parse_owner(self.value)
 
-    @property
-    def can_requeue(self) -> bool:
-        """Whether the candidate rejoins the queue when its key is deleted. Go candidates do not detect the deletion."""
-        return _COORD_CANDIDATE.fullmatch(self.id.encode()) is not None
-
 
 class Leader(Candidate):
     """The current leader."""
@@ -139,14 +122,6 @@ def as_leader(found: Candidate) -> Leader:
     return Leader(found.value, found.key, found.term, found.revision, found.lease)
 
 
-def find_candidate(queue: Sequence[Candidate], wanted: Candidate | str | bytes) -> Candidate | None:
-    """Return the first candidate in the queue with this key, ID or value."""
-    if isinstance(wanted, Candidate):
-        return next((each for each in queue if (each.key, each.term) == (wanted.key, wanted.term)), None)
-    text = to_bytes(wanted)
-    return next((each for each in queue if text in (each.key, each.id.encode(), each.value)), None)
-
-
 # --- The leader's guard
 
 
@@ -156,41 +131,11 @@ class LeadershipBase(GuardBase):
     _kind: ClassVar[str] = "Leadership"
     _loss_type: ClassVar[type[LeaseLost]] = LeadershipLost
     _release_ends_block: ClassVar[bool] = True
-    _suspended = False  # Leadership is not guaranteed, because a transfer may have ended it.
 
     @property
     def term(self) -> int:
         """The number of this term, which is the fencing token."""
         return self.fence
-
-    @property
-    def state(self) -> LeaseState:
-        """HELD, UNSURE (a renewal is overdue or a transfer is in progress), LOST or RELEASED."""
-        found = super().state
-        return LeaseState.UNSURE if self._suspended and found is LeaseState.HELD else found
-
-    def remaining(self) -> float:
-        """Return the number of seconds for which leadership is guaranteed, or 0 during a transfer."""
-        return 0.0 if self._suspended else super().remaining()
-
-    def check(self) -> None:
-        """Verify that this guard still holds leadership.
-
-        Raises:
-            LeadershipLost: If leadership was lost.
-            NotOwner: If the leader has resigned or is transferring leadership.
-        """
-        super().check()
-        if self._suspended:
-            raise NotOwner(f"leadership of {self.name!r} is being transferred", name=self.name)
-
-    def _key_missing(self) -> None:
-        if not self._suspended:
-            super()._key_missing()
-
-    async def _withdraw(self) -> bool:
-        found = await super()._withdraw()
-        return found or self._suspended  # If the key is missing during a transfer, the transfer has deleted it.
 
 
 class AsyncLeadership(LeadershipBase, AsyncGuard):
@@ -212,134 +157,9 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
         # A plain put could recreate a deleted key, leaving a candidate with no process behind it.
         await self.txn().put(self.key, value, lease=self.lease).commit(timeout=timeout)
 
-    async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer leadership to a candidate. See `AsyncElection.transfer`."""
-        await run_async(LeadershipTransfer(self, to, timeout).complete())
-
     async def resign(self) -> bool:
         """Resign leadership. Return False if it had already ended."""
         return await run_async(self._release())
-
-
-# --- Transfers
-
-
-class LeadershipTransfer:
-    """Transfers leadership to one candidate atomically.
-
-    One transaction deletes the keys of the leader and of all candidates ahead of the target, provided that the leader
-    and the target still exist. coord candidates then rejoin at the end of the queue. Go candidates do not, so the
-    transfer waits for them to leave.
-    """
-
-    def __init__(self, guard: LeadershipBase, to: Candidate | str | bytes, timeout: Timeout) -> None:
-        self._waits = waits(timeout)  # for candidates that do not rejoin
-        self._retrier = Retrier(guard._backend, call_deadline(guard._backend, timeout), guard._session)
-        self._guard = guard
-        self._backend = guard._backend
-        self._target = to
-        self._queue = Get(*all_of(guard.key.rpartition(b"/")[0] + b"/"), order=Order.ASCEND, target=Target.CREATE)
-
-    async def complete(self) -> None:
-        """Transfer leadership.
-
-        Raises:
-            NoCandidate: If the candidate does not exist or has left. The leader is unchanged.
-            CallTimeout: If the timeout expired, or a candidate ahead of the target did not leave. The leader is
-                unchanged.
-            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
-            LeadershipLost: If leadership was lost.
-            NotOwner: If the leader had resigned.
-            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
-        """
-        try:
-            await self._run()
-        except LeadershipLost:
-            raise
-        except LeaseLost as lost:
-            raise self._guard._loss() from lost
-
-    async def _run(self) -> None:
-        guard = self._guard
-        while True:
-            guard.check()
-            queue, revision = await self._read_queue()
-            target = find_candidate([each for each in queue if each.key != guard.key], self._target)
-            if target is None:
-                if find_candidate(queue, self._target) is not None:
-                    return  # The target is the leader itself.
-                text = f"{self._target!r} is not a candidate of {guard.name!r}; the leader is unchanged"
-                raise NoCandidate(text, name=guard.name)
-            ahead = [each for each in queue if guard.fence < each.term < target.term]
-            staying = [each.key for each in ahead if not each.can_requeue]
-            if staying:
-                await self._wait_until_gone(staying, target.key, revision + 1)
-            elif await self._hand_over(target, [each.key for each in ahead]):
-                return
-            else:
-                # The target has left. Another candidate with the same value must not take its place.
-                self._target = target
-
-    async def _read_queue(self) -> tuple[list[Candidate], int]:
-        guard = self._guard
-        seen = await self._retrier.read(self._queue)
-        queue = parse_candidates(guard.key.rpartition(b"/")[0], seen.items)
-        if (guard.key, guard.term) not in [(each.key, each.term) for each in queue]:
-            guard._mark_lost()
-            raise guard._loss()
-        return queue, seen.header.revision
-
-    async def _wait_until_gone(self, staying: Sequence[bytes], target: bytes, from_revision: int) -> None:
-        name = self._guard.name
-        blocked = WaitTimeout(f"candidate {staying[0]!r} is ahead of the target and cannot be requeued", name=name)
-        if not self._waits:
-            raise blocked
-        targets = [WatchTarget(key, puts=False) for key in (*staying, target, self._guard.key)]
-        try:
-            await self._retrier.watch(targets, from_revision, lambda _: True)
-        except CallTimeout as late:
-            raise await timeout_error(self._backend, late, blocked) from late
-
-    async def _hand_over(self, target: Candidate, ahead: list[bytes]) -> bool:
-        """Make `target` the leader. Return False if it has left the election."""
-        while len(ahead) > MAX_DELETIONS:
-            first, ahead = ahead[:MAX_DELETIONS], ahead[MAX_DELETIONS:]
-            await self._retrier.txn(self._request(target, first))
-        guard = self._guard
-        guard._suspended = True
-        try:
-            result, in_doubt = await self._retrier.resolve(self._request(target, [*ahead, guard.key]))
-        except BaseException as error:
-            guard._suspended = self._retrier.in_doubt
-            if guard._suspended:
-                await guard._release()
-                if isinstance(error, OutcomeUnknown):
-                    raise self._outcome_unknown() from error
-            raise
-        if result.succeeded:
-            await guard._release()
-            return True
-        # If our key still exists, the target has left, and a late attempt cannot succeed either.
-        still_leader = any(item.create_revision == guard.fence for item in result.range(0).items)
-        if still_leader or not in_doubt:
-            guard._suspended = False
-            if not still_leader:
-                guard._mark_lost()
-            return False
-        await guard._release()
-        if not any(item.key == target.key for item in result.range(1).items):
-            raise self._outcome_unknown()
-        return True
-
-    def _request(self, target: Candidate, keys: Sequence[bytes]) -> Txn:
-        compares = (*self._guard.proof, owns(target.key, target.term))
-        reads = (Get(self._guard.key, keys_only=True), self._queue._replace(limit=1))
-        return Txn(compares, tuple(map(Delete, keys)), reads)
-
-    def _outcome_unknown(self) -> OutcomeUnknown:
-        name = self._guard.name
-        text = f"leadership of {name!r} was given up, but it is unknown whether the target became the leader"
-        return OutcomeUnknown(text, name=name)
 
 
 # --- Observing the leader
@@ -602,7 +422,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
     Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
     it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
-    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
+    `proclaim` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
@@ -671,38 +491,14 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
-        await self._leadership().proclaim(value, timeout=timeout)
+        if (latest := self._won_last) is None:
+            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
+        await latest.proclaim(value, timeout=timeout)
 
     async def resign(self) -> bool:
         """Resign, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and await latest.resign()
-
-    async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Atomically transfer leadership to the given candidate.
-
-        Candidates ahead of the target rejoin at the end of the queue. Candidates from other clients (Go, etcdctl)
-        cannot be moved, so the transfer waits until they have left.
-
-        Args:
-            to: A candidate, or its key, ID or value. If several have the same value, the first in the queue is chosen.
-            timeout: How long the transfer may take. Defaults to the client's timeout. None waits forever, and 0 does
-                not wait for other candidates to leave.
-
-        Raises:
-            NotOwner: If this object is not the leader.
-            NoCandidate: If there is no such candidate. The leader is unchanged.
-            CallTimeout: If the transfer did not complete in time. The leader is unchanged.
-            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
-            LeadershipLost: If leadership had already been lost.
-            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
-        """
-        await self._leadership().transfer(to, timeout=timeout)
-
-    def _leadership(self) -> AsyncLeadership:
-        if (latest := self._won_last) is None:
-            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
-        return latest
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, election_rules(self._key))

@@ -392,7 +392,7 @@ def election(
 
     Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
     it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
-    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
+    `proclaim` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.

@@ -36,7 +36,6 @@ from coord.recipes.election import (
     Leader,
     LeaderOnly,
     LeadershipBase,
-    LeadershipTransfer,
     Observer,
     P,
     R,
@@ -69,10 +68,6 @@ class Leadership(LeadershipBase, Guard):
         # A plain put could recreate a deleted key, leaving a candidate with no process behind it.
         self.txn().put(self.key, value, lease=self.lease).commit(timeout=timeout)
 
-    def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer leadership to a candidate. See `Election.transfer`."""
-        run_blocking(LeadershipTransfer(self, to, timeout).complete())
-
     def resign(self) -> bool:
         """Resign leadership. Return False if it had already ended."""
         return run_blocking(self._release())
@@ -83,7 +78,7 @@ class Election(Contended[Leadership]):
 
     Use a context manager (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate is the leader until
     it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
-    `proclaim`, `transfer` and `resign` apply to the most recent term won through this object.
+    `proclaim` and `resign` apply to the most recent term won through this object.
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
@@ -152,38 +147,14 @@ class Election(Contended[Leadership]):
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
-        self._leadership().proclaim(value, timeout=timeout)
+        if (latest := self._won_last) is None:
+            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
+        latest.proclaim(value, timeout=timeout)
 
     def resign(self) -> bool:
         """Resign, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and latest.resign()
-
-    def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Atomically transfer leadership to the given candidate.
-
-        Candidates ahead of the target rejoin at the end of the queue. Candidates from other clients (Go, etcdctl)
-        cannot be moved, so the transfer waits until they have left.
-
-        Args:
-            to: A candidate, or its key, ID or value. If several have the same value, the first in the queue is chosen.
-            timeout: How long the transfer may take. Defaults to the client's timeout. None waits forever, and 0 does
-                not wait for other candidates to leave.
-
-        Raises:
-            NotOwner: If this object is not the leader.
-            NoCandidate: If there is no such candidate. The leader is unchanged.
-            CallTimeout: If the transfer did not complete in time. The leader is unchanged.
-            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
-            LeadershipLost: If leadership had already been lost.
-            RequestRefused, ClusterReset, ClosedError: If a request fails permanently.
-        """
-        self._leadership().transfer(to, timeout=timeout)
-
-    def _leadership(self) -> Leadership:
-        if (latest := self._won_last) is None:
-            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
-        return latest
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, election_rules(self._key))

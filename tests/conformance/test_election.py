@@ -10,7 +10,6 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.errors import NoCandidate
 from coord.recipes._blocking.election import Election, Leadership
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
@@ -66,26 +65,6 @@ def test_leaders_follow_each_other_and_are_observed(
     assert rival.resign() is True
     until(lambda: watcher.reported == [None, "a", "a2", "b", None], f"everybody is told of: {watcher.reported}")
     assert client.election("cron").leader() is None
-
-
-def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: coord.Client, watcher: Watcher) -> None:
-    election = client.election("cron")
-    leader = election.campaign("a")
-    waiting = []
-    for value in ("b", "c"):
-        rival = other.election("cron")
-        waiting.append(in_thread(lambda rival=rival, value=value: rival.campaign(value, timeout=PATIENCE)))  # type: ignore[misc]  # mypy cannot infer a default's type
-        stands(election, len(waiting) + 1)
-    with pytest.raises(NoCandidate):
-        election.transfer("nobody")
-    leader.check()
-    election.transfer("c", timeout=PATIENCE)
-    assert leader.ended
-    leads = waiting[1]()
-    stands(election, 2)  # the previous leader campaigns again
-    leads.resign()
-    waiting[0]().resign()
-    until(lambda: watcher.reported == [None, "a", "c", "b", None], f"in this order: {watcher.reported}")
 
 
 def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: bytes) -> None:

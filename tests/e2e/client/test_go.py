@@ -115,27 +115,6 @@ def test_go_waits_for_our_leader_and_follows_whom_we_follow(client: coord.Client
     assert election.leader() is None
 
 
-def test_leadership_is_passed_on_to_go_but_not_over_it(client: coord.Client, peer: Peer, name: str) -> None:
-    election = client.election(name)
-    leader = election.campaign("ours")
-    first = peer("election", name)
-    until(lambda: len(election.candidates()) == 2, "Go stands")
-    second = peer("election", name)
-    until(lambda: len(election.candidates()) == 3, "and once more")
-    ours, one, other = election.candidates()
-    assert ours.key == leader.key
-    with pytest.raises(coord.WaitTimeout):
-        election.transfer(other, timeout=0)
-    leader.check()
-    election.transfer(one)
-    first.wait_for("have")
-    assert second.said("have") is None
-    first.tell("go")
-    second.wait_for("have")
-    second.tell("go")
-    assert second.end() == 0, second.text
-
-
 def test_gos_grpc_resolves_what_ours_registers(client: coord.Client, peer: Peer, name: str) -> None:
     with client.register(name, "10.0.0.1:80", layout="go"):
         resolver = peer("resolve", name)

@@ -142,13 +142,11 @@ def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.Monke
     assert keys(sandbox) == []
 
 
-def test_an_election_that_does_not_lead_cannot_proclaim_resign_or_transfer() -> None:
+def test_an_election_that_does_not_lead_cannot_proclaim_or_resign() -> None:
     election = Election(client_of(Sandbox()), "cron")
     assert election.resign() is False
     with pytest.raises(NotOwner):
         election.proclaim("a")
-    with pytest.raises(NotOwner):
-        election.transfer("a")
 
 
 def test_an_election_remembers_the_leadership_that_it_won() -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from coord._client.background import AsyncBackgroundTasks
 from coord.errors import LeadershipLost
-from coord.ops import Delete, Txn
 from coord.recipes.election import AsyncElection, AsyncLeadership
 from tests.recipes.election.test_election import OtherCandidate, keys
 from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
@@ -56,15 +55,13 @@ def test_a_resignation_by_another_task_cancels_the_block() -> None:
     run(program())
 
 
-def test_a_block_that_resigns_or_transfers_continues() -> None:
+def test_a_block_that_resigns_continues() -> None:
     async def program() -> None:
         sandbox = Sandbox()
         election = AsyncElection(client_of(sandbox), "cron")
-        target = OtherCandidate(sandbox, b"b")
-        sandbox.server.txn(Txn(then=(Delete(target.key),)))
         async with election.lead("a") as leader:
             target = OtherCandidate(sandbox, b"b")
-            await leader.transfer("b")
+            await leader.resign()
             await turns()
             assert leader.ended
         assert keys(sandbox) == [target.key]

@@ -78,7 +78,6 @@ SWEPT: dict[type[Any], dict[str, object]] = {
     double_barrier.DoubleBarrierScenario: {"default": double_barrier.Shape()},
     election.ElectionScenario: {
         "two candidates and an observer": election.Shape(programs=(1, 1), hold=0.0),
-        "a transfer past another": election.Shape(programs=(3,), transfers=True, observers=0),
     },
     event.EventScenario: {"default": event.Shape(cycles=1)},
     handover.HandoverScenario: {"default": handover.Shape(adopters=(1,), waiters=0, hold=0.0)},

@@ -120,7 +120,6 @@ except coord.CoordError as error:
 with coord.election("cron").lead("me") as leader:
     assert_type(leader.term, int)
     leader.proclaim("still me")
-    leader.transfer("other", timeout=3)
 
 election = coord.election("cron")
 assert_type(election.resign(), bool)

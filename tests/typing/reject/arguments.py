@@ -13,5 +13,5 @@ coord.connect(namespace=5)  # expect: arg-type
 coord.connct()  # expect: attr-defined
 coord.lock("/my-lock").fence  # expect: attr-defined
 coord.election("cron").leader().text  # expect: union-attr
-coord.election("cron").transfer(7)  # expect: arg-type
+coord.election("cron").proclaim(7)  # expect: arg-type
 coord.LockLost("lost").retryable = True  # expect: misc

@@ -8,16 +8,12 @@ from typing import Any
 
 from coord._core.backend import WatchTarget
 from coord._core.model import EventKind
-from coord.errors import CallTimeout, Compacted, OutcomeUnknown
-from coord.ops import Delete, Get, Txn
+from coord.errors import Compacted
+from coord.ops import Get
 from coord.recipes import election
 from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.retry import Retrier
 from coord.recipes.election import (
     Candidacy,
-    Candidate,
-    LeadershipBase,
-    LeadershipTransfer,
     Observer,
     as_leader,
     parse_candidate,
@@ -34,7 +30,6 @@ MUTANTS = Mutants()
 
 ALL = Faults(revoke=2)
 LOSSES = Faults(break_off=1, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0, revoke=0)
-QUEUE = Shape(programs=(1, 1, 1, 1), transfers=True)
 TALK = Shape(programs=(1, 1), hold=0.0, proclaims=True)
 
 
@@ -211,91 +206,6 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     as_for_locks(stack, "no ownership in the write")
-
-
-# --- transfers
-
-
-@mutant(
-    "resigns before the transfer",
-    "the leader resigns first, and then moves the candidates in front of the target",
-    "led instead of",
-    QUEUE,
-)
-def _(stack: contextlib.ExitStack) -> None:
-    async def complete(self: LeadershipTransfer) -> None:
-        queue, _ = await self._read_queue()
-        await self._guard._release()
-        ahead = [each.key for each in queue if each.key not in (self._target, self._guard.key)]
-        await self._backend.txn(Txn(then=tuple(map(Delete, ahead))), deadline=self._backend.now() + 2.0)
-
-    swap(stack, LeadershipTransfer, "complete", complete)
-
-
-@mutant(
-    "leads during a transfer",
-    "the leader counts as proven until the answer arrives, when the next one leads already",
-    "two owners|without its key",
-    QUEUE,
-)
-def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, LeadershipBase, "_suspended", property(lambda self: False, lambda self, suspended: None))
-
-
-@mutant(
-    "leads after an unknown outcome",
-    "a transfer without an answer counts as one that did not happen",
-    "two owners|without its key|goes on",
-    QUEUE,
-    faults=LOSSES,
-)
-def _(stack: contextlib.ExitStack) -> None:
-    async def commit(self: Retrier, request: Txn) -> Any:
-        try:
-            return await self.backend.txn(request, deadline=self.attempt()), False
-        except OutcomeUnknown as unknown:
-            raise CallTimeout("taken for not done") from unknown
-
-    swap(stack, Retrier, "resolve", commit)
-
-
-@mutant(
-    "the target is not compared",
-    "the leader gives up leadership for a candidate that has left",
-    "led instead of",
-    QUEUE,
-    Shape(programs=(1, 1, 1), limit=2.0, transfers=True),
-    faults=Faults(cancel=6, crash=4, close=2, cut=2),
-)
-def _(stack: contextlib.ExitStack) -> None:
-    plain = LeadershipTransfer._request
-
-    def request(self: LeadershipTransfer, target: Candidate, keys: Any) -> Txn:
-        whole = plain(self, target, keys)
-        return Txn(whole.compares[:1], whole.then, whole.otherwise)
-
-    swap(stack, LeadershipTransfer, "_request", request)
-
-
-@mutant(
-    "candidates of Go are moved too",
-    "the key of a Go candidate is deleted. Go does not notice, and would lead without a key",
-    "somebody deleted",
-    Shape(programs=(1, 1, 1), transfers=True, hold=2.0, visitors=1),
-    Shape(programs=(1, 1), transfers=True, hold=1.0, visitors=2),
-)
-def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, Candidate, "can_requeue", property(lambda self: True))
-
-
-@mutant(
-    "nobody rejoins",
-    "etcd #19597: a candidate whose key was deleted keeps waiting for its turn",
-    "waits although its own|which is gone|do not end|nothing can happen",
-    QUEUE,
-)
-def _(stack: contextlib.ExitStack) -> None:
-    as_for_locks(stack, "own key not watched")
 
 
 # --- role reports

@@ -1,4 +1,4 @@
-"""Simulates an election: candidates, observers, transfers and role transitions.
+"""Simulates an election: candidates, observers and role transitions.
 
 The checks:
 
@@ -6,9 +6,8 @@ The checks:
 2. A proclamation is only stored while the leader's key exists. No deleted key comes back.
 3. An observer reports every leader since its first read, once and in order, exactly as stored. After a compaction it
    reports the remaining ones. Eventually it knows the current leader.
-4. A transfer deletes the old leader's key and makes the target the leader in one revision, or the old leader stays.
-   Candidates in front of the target rejoin the queue. No key of a Go client is deleted.
-5. A change of the leader wakes one candidate, apart from those that a transfer moves to the end of the queue.
+4. No key of a Go client is deleted.
+5. A change of the leader wakes one candidate.
 6. Every candidate that does not give up eventually leads, and no key is left.
 7. Role transitions are reported in a valid order and match the candidate's role.
 """
@@ -17,7 +16,6 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -27,20 +25,15 @@ from coord._core.model import EventKind, WatchEvent
 from coord.errors import (
     CallTimeout,
     CoordError,
-    LeadershipLost,
     LockTimeout,
-    NoCandidate,
-    NotOwner,
-    OutcomeUnknown,
-    WaitTimeout,
 )
 from coord.ops import Put, Txn, missing
 from coord.recipes._base.fencing import FencedTxnBase
-from coord.recipes._base.guard import ENDED, GuardBase
+from coord.recipes._base.guard import ENDED
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.wait_queue import WaitQueue, election_rules
 from coord.recipes._base.waiting import AcquireOptions
-from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, RoleReport
+from coord.recipes.election import Candidacy, Leader, LeadershipBase, Observer, RoleReport
 from tests.simulation.recipes.scenarios import lock
 from tests.simulation.recipes.scenarios.contention import NAME
 from tests.simulation.recipes.scenarios.lock import LockScenario
@@ -48,7 +41,6 @@ from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 SAID = b"said "
-PATIENCE = 15.0  # seconds that a transfer may take
 REPORTS = 6
 VISIT = 6.0  # seconds after which a Go client's candidate leaves
 State = tuple[bytes, int, bytes, int] | None  # the leader's key, term, value, and the revision of the value
@@ -61,14 +53,12 @@ class Shape(lock.Shape):
     Attributes:
         observers: Number of clients that observe the leader.
         proclaims: Each leader proclaims a value at the beginning and at the end of its term.
-        transfers: Each leader transfers leadership to the last candidate instead of resigning.
         visitors: Number of Go clients, whose candidates leave after a while.
         reporters: Number of clients that campaign repeatedly and report their role.
     """
 
     observers: int = 1
     proclaims: bool = False
-    transfers: bool = False
     visitors: int = 0
     reporters: int = 0
 
@@ -105,7 +95,7 @@ class ElectionScenario(LockScenario):
     # --- what programs do
 
     async def contend(self, client: SimClient) -> int:
-        """Campaign, proclaim, lead, and transfer leadership or resign."""
+        """Campaign, proclaim, lead, and resign."""
         backend, world, shape = client.backend, self.world, self.election
         line = WaitQueue(backend, election_rules(NAME))
         led = 0
@@ -136,8 +126,6 @@ class ElectionScenario(LockScenario):
             await backend.sleep(until=backend.now() + shape.hold)
         if shape.proclaims:
             await self._say(guard)
-        if shape.transfers:
-            await self._pass_on(guard)
 
     async def _say(self, guard: SimLeadership) -> None:
         """Proclaim a value without checking the guard. The store must reject it if the term is over."""
@@ -149,25 +137,6 @@ class ElectionScenario(LockScenario):
             return
         if not answer.succeeded:
             guard._mark_lost()
-
-    async def _pass_on(self, guard: SimLeadership) -> None:
-        others = [(term, key) for key, (term, _, _) in self._stands.items() if key != guard.key]
-        if not others:
-            return
-        backend, (_, target) = guard._backend, max(others)
-        try:
-            await LeadershipTransfer(guard, target, PATIENCE).complete()
-        except (NoCandidate, WaitTimeout, CallTimeout) as stays:
-            if guard._suspended or guard._released:
-                raise Violation(f"{guard!r} was given up although {stays!r}") from stays
-            await backend.sleep(until=backend.now() + 1.0)  # it remains the leader
-        except OutcomeUnknown as unknown:
-            if not guard._released:
-                raise Violation(f"{guard!r} goes on although {unknown!r}") from unknown
-        except (LeadershipLost, NotOwner):
-            return
-        else:
-            self._has_passed(guard, target)
 
     async def _visit(self, client: SimClient) -> None:
         """Act as a Go client: its key has no number, and it does not notice when the key is deleted."""
@@ -280,23 +249,6 @@ class ElectionScenario(LockScenario):
         if first == bool(before) or (before and turned != (report.leads != before[-1].leads)):
             raise Violation(f"{report} after {before}")
 
-    def _has_passed(self, guard: SimLeadership, target: bytes) -> None:
-        last = max(at for at, (_, state) in enumerate(self._past) if state is not None and state[0] == guard.key)
-        after = self._past[last + 1 :]
-        if not after:
-            raise Violation(f"{guard!r} passed leadership on and leads")
-        _, state = after[0]
-        if state is None or state[0] != target:
-            raise Violation(f"{state} led instead of {target!r}")
-
-    def may_wake_together(self, places: Sequence[bytes]) -> bool:
-        """Only one candidate may be woken, plus the leader if a transfer is waiting for that key."""
-        return len([place for place in places if place not in self.guards]) < 2
-
-    def proves(self, guard: GuardBase) -> bool:
-        """See `Contention.proves`; nothing is proven during a transfer."""
-        return not (isinstance(guard, SimLeadership) and guard._suspended) and super().proves(guard)
-
     def check(self) -> None:
         """There is at most one leader, and its key exists."""
         super().check()
@@ -338,7 +290,6 @@ def build(seed: int) -> ElectionScenario:
         limit=chance.choice((None, None, None, 30.0)),
         observers=chance.choice((0, 1, 1, 2)),
         proclaims=chance.choice((True, False)),
-        transfers=chance.choice((True, True, False)),
         visitors=chance.choice((0, 0, 1)),
         reporters=chance.choice((0, 0, 1)),
     )
