@@ -101,8 +101,8 @@ if TYPE_CHECKING:
     from coord.errors import WaitTimeout as WaitTimeout
     from coord.recipes._blocking._base.guard import Guard as Guard
     from coord.recipes._blocking.config.config import Config as Config
-    from coord.recipes._blocking.election import Election as Election
-    from coord.recipes._blocking.election import Leadership as Leadership
+    from coord.recipes._blocking.election.election import Election as Election
+    from coord.recipes._blocking.election.leadership import Leadership as Leadership
     from coord.recipes._blocking.locks.lock import Lock as Lock
     from coord.recipes._blocking.queue.job import Job as Job
     from coord.recipes._blocking.queue.queue import Queue as Queue

@@ -76,8 +76,8 @@ if TYPE_CHECKING:
     from coord.recipes._base.guard import AsyncGuard as Guard
     from coord.recipes.config.config import AsyncConfig as Config
     from coord.recipes.config.state import ConfigChange
-    from coord.recipes.election import AsyncElection as Election
-    from coord.recipes.election import AsyncLeadership as Leadership
+    from coord.recipes.election.election import AsyncElection as Election
+    from coord.recipes.election.leadership import AsyncLeadership as Leadership
     from coord.recipes.locks.lock import AsyncLock as Lock
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob as Job

@@ -63,7 +63,8 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.counter import Counter
-    from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.election.election import Election
+    from coord.recipes._blocking.election.leadership import Leadership
     from coord.recipes._blocking.jobs.control import PeriodicJob
     from coord.recipes._blocking.jobs.every import Every, ScheduledFunction
     from coord.recipes._blocking.jobs.once import Once, OnceGuard
@@ -98,16 +99,11 @@ if TYPE_CHECKING:
     from coord.recipes.config.reports import ConfigStatus, ProcessStatus
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
-    from coord.recipes.election import (
-        AsyncElection,
-        AsyncLeadership,
-        Candidate,
-        CandidateValue,
-        Leader,
-        LeaderOnly,
-        RoleReport,
-        RoleTransition,
-    )
+    from coord.recipes.election.candidacy import RoleReport, RoleTransition
+    from coord.recipes.election.candidates import Candidate, Leader
+    from coord.recipes.election.election import AsyncElection, CandidateValue
+    from coord.recipes.election.leader_only import LeaderOnly
+    from coord.recipes.election.leadership import AsyncLeadership, LeadershipBase
     from coord.recipes.jobs.control import AsyncPeriodicJob, PeriodicJobStatus
     from coord.recipes.jobs.every import AsyncEvery, AsyncScheduledFunction
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
@@ -275,6 +271,7 @@ if TYPE_CHECKING:
         "Leader",
         "LeaderOnly",
         "Leadership",
+        "LeadershipBase",
         "LeaseGrant",
         "LeaseInfo",
         "LeaseState",

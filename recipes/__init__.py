@@ -13,7 +13,7 @@ RECIPES: Final = {
     "synchronized": "locks.synchronized.async_synchronized",
     "lock_graph": "locks.graph.async_lock_graph",
     # leaders and jobs
-    "election": "election.AsyncElection",
+    "election": "election.election.AsyncElection",
     "once": "jobs.once.AsyncOnce",
     "unique": "jobs.unique.AsyncUnique",
     "every": "jobs.every.AsyncEvery",

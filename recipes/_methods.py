@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from coord.recipes.config.config import AsyncConfig, T
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
-    from coord.recipes.election import AsyncElection, AsyncLeadership
+    from coord.recipes.election.election import AsyncElection
+    from coord.recipes.election.leadership import AsyncLeadership
     from coord.recipes.jobs.control import AsyncPeriodicJob
     from coord.recipes.jobs.every import AsyncEvery
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
@@ -234,7 +235,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.election`.
         """
-        from coord.recipes.election import AsyncElection
+        from coord.recipes.election.election import AsyncElection
 
         return AsyncElection(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 

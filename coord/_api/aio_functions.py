@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from coord.recipes.config.config import AsyncConfig, T
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
-    from coord.recipes.election import AsyncElection, AsyncLeadership
+    from coord.recipes.election.election import AsyncElection
+    from coord.recipes.election.leadership import AsyncLeadership
     from coord.recipes.jobs.control import AsyncPeriodicJob
     from coord.recipes.jobs.every import AsyncEvery
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
@@ -414,7 +415,7 @@ def election(
         ...         (leader.term > 0, current.text)
         (True, 'a')
     """
-    from coord.recipes.election import AsyncElection
+    from coord.recipes.election.election import AsyncElection
 
     return AsyncElection(default, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 

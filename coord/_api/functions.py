@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.counter import Counter
-    from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.election.election import Election
+    from coord.recipes._blocking.election.leadership import Leadership
     from coord.recipes._blocking.jobs.control import PeriodicJob
     from coord.recipes._blocking.jobs.every import Every
     from coord.recipes._blocking.jobs.once import Once, OnceGuard
@@ -412,7 +413,7 @@ def election(
         ...         (leader.term > 0, current.text)
         (True, 'a')
     """
-    from coord.recipes._blocking.election import Election
+    from coord.recipes._blocking.election.election import Election
 
     return Election(default, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 

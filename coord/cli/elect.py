@@ -16,8 +16,8 @@ from coord.cli.processes import exit_on_signals
 from coord.errors import LeadershipLost, LockTimeout
 
 if TYPE_CHECKING:
-    from coord.recipes._blocking.election import Election
-    from coord.recipes.election import Leader
+    from coord.recipes._blocking.election.election import Election
+    from coord.recipes.election.candidates import Leader
 
 
 @click.command(cls=Command, example="coord elect scheduler host-a")

@@ -13,8 +13,8 @@ import coord
 from coord._client.default_client import settings as defaults
 from coord._client.default_client.aio import discard_ended_loops
 from coord.errors import ClosedError, UsageError
-from coord.recipes._blocking.election import Leadership
-from coord.recipes.election import AsyncLeadership
+from coord.recipes._blocking.election.leadership import Leadership
+from coord.recipes.election.leadership import AsyncLeadership
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,8 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.recipes._blocking.election import Election, Leadership
+from coord.recipes._blocking.election.election import Election
+from coord.recipes._blocking.election.leadership import Leadership
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 

@@ -11,8 +11,8 @@ import pytest
 
 import coord
 from coord.recipes._blocking._base.guard import Guard
-from coord.recipes._blocking.election import Leadership
-from coord.recipes.election import AsyncLeadership
+from coord.recipes._blocking.election.leadership import Leadership
+from coord.recipes.election.leadership import AsyncLeadership
 
 pytestmark = pytest.mark.usefixtures("sigterm")
 

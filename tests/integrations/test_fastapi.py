@@ -225,7 +225,7 @@ def test_a_job_in_a_thread_ends_before_another_process_can_run_it():
 
 
 def test_a_leader_that_fails_is_called_again(monkeypatch, caplog):
-    monkeypatch.setattr("coord.recipes.election.FIRST_RESTART_SECONDS", 0)
+    monkeypatch.setattr("coord.recipes.election.leader_only.FIRST_RESTART_SECONDS", 0)
     bound, app = make()
     calls, done = [], threading.Event()
 

@@ -183,7 +183,7 @@ def test_an_awaitable_connection_is_a_result_once_it_was_awaited() -> None:
 
 
 def test_leader_only_passes_the_guard_after_self(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes.election.exit_on_sigterm", lambda: None)
+    monkeypatch.setattr("coord.recipes.election.election.exit_on_sigterm", lambda: None)
     with coord.connect("memory://") as client:
 
         class Worker:

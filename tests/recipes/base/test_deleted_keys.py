@@ -11,7 +11,7 @@ from coord._client.leases.requests import Commit, Renew
 from coord._core.model import LeaseState
 from coord.errors import CallTimeout
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock

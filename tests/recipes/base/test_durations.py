@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.queue.queue import Queue

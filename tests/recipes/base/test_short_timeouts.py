@@ -10,7 +10,7 @@ import pytest
 from coord.errors import CallTimeout
 from coord.recipes._blocking.barriers.barrier import Barrier
 from coord.recipes._blocking.barriers.event import Event
-from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.semaphore import Semaphore

@@ -21,7 +21,7 @@ from coord.recipes import cache, election
 from coord.recipes._base import change_log, receipts
 from coord.recipes._base import contended as taking
 from coord.recipes._base import view as live
-from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes._blocking.queue.queue import Queue

@@ -13,9 +13,10 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
 from coord.errors import ClusterReset, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
 from coord.ops import Delete, Put, Txn
-from coord.recipes._blocking.election import Election, Leadership
+from coord.recipes._blocking.election.election import Election
+from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.election import RoleReport
+from coord.recipes.election.candidacy import RoleReport
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 

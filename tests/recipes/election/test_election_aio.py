@@ -10,7 +10,8 @@ import pytest
 
 from coord._client.background import AsyncBackgroundTasks
 from coord.errors import LeadershipLost
-from coord.recipes.election import AsyncElection, AsyncLeadership
+from coord.recipes.election.election import AsyncElection
+from coord.recipes.election.leadership import AsyncLeadership
 from tests.recipes.election.test_election import OtherCandidate, keys
 from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
 from tests.support.direct_backend import DirectBackend, Sandbox

@@ -4,7 +4,8 @@ from typing import assert_type
 
 import coord
 from coord import aio
-from coord.recipes.election import AsyncLeadership, Leader
+from coord.recipes.election.candidates import Leader
+from coord.recipes.election.leadership import AsyncLeadership
 from coord.recipes.membership.party import PartyMember
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import assert_type
 
 import coord
-from coord.recipes._blocking.election import Leadership
+from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.stm import Transaction
 
 with coord.connect("memory://", namespace="/app", timeout=2.0) as client:

@@ -10,15 +10,9 @@ from coord._core.backend import WatchTarget
 from coord._core.model import EventKind
 from coord.errors import Compacted
 from coord.ops import Get
-from coord.recipes import election
 from coord.recipes._base.mirror import Mirror
-from coord.recipes.election import (
-    Candidacy,
-    Observer,
-    as_leader,
-    parse_candidate,
-    parse_candidates,
-)
+from coord.recipes.election.candidacy import Candidacy
+from coord.recipes.election.candidates import NOTHING_REPORTED, Observer, as_leader, parse_candidate, parse_candidates
 from tests.simulation.recipes.mutants import lock as lock_mutants
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.election import ElectionScenario, Shape
@@ -29,7 +23,6 @@ from tests.simulation.recipes.simulator.world import Faults
 MUTANTS = Mutants()
 
 ALL = Faults(revoke=2)
-LOSSES = Faults(break_off=1, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0, revoke=0)
 TALK = Shape(programs=(1, 1), hold=0.0, proclaims=True)
 
 
@@ -107,7 +100,7 @@ def _(stack: contextlib.ExitStack) -> None:
                 watcher.inbox.fail(Compacted("the watch is made anew", compact_revision=0))
 
     def replace(self: Observer, items: Any, revision: int) -> Any:
-        self._reported = election.NOTHING_REPORTED
+        self._reported = NOTHING_REPORTED
         return plain(self, items, revision)
 
     swap(stack, SimHub, "disconnect", disconnect)

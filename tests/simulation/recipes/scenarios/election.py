@@ -33,7 +33,9 @@ from coord.recipes._base.guard import ENDED
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.wait_queue import WaitQueue, election_rules
 from coord.recipes._base.waiting import AcquireOptions
-from coord.recipes.election import Candidacy, Leader, LeadershipBase, Observer, RoleReport
+from coord.recipes.election.candidacy import Candidacy, RoleReport
+from coord.recipes.election.candidates import Leader, Observer
+from coord.recipes.election.leadership import LeadershipBase
 from tests.simulation.recipes.scenarios import lock
 from tests.simulation.recipes.scenarios.contention import NAME
 from tests.simulation.recipes.scenarios.lock import LockScenario

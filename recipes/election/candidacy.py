@@ -1,0 +1,202 @@
+"""The algorithm of a continuous campaign, which reports each change of the candidate's role.
+
+A single campaign is the algorithm of a lock; see `coord.recipes._base.wait_queue`. This one also keeps its position in
+the queue between reports, watches its own key while it leads, and campaigns again after a loss.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Generic, TypeVar
+
+from coord._core.backend import Session, Ticket, Watching, WatchTarget
+from coord._core.error_groups import RECOVERABLE
+from coord._core.model import DEFAULT
+from coord.errors import (
+    CallTimeout,
+    ClusterReset,
+    Compacted,
+    LeaseLost,
+    LockTimeout,
+)
+from coord.ops import Get
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.guard import ENDED
+from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, with_session
+from coord.recipes._base.waiting import AcquireOptions
+from coord.recipes.election.leadership import LeadershipBase
+
+logger = logging.getLogger("coord.background")
+L = TypeVar("L", bound=LeadershipBase)
+
+
+class RoleReport(enum.Enum):
+    """The six kinds of role report that `AsyncElection.transitions` yields."""
+
+    FIRST_LEADER = "first run as leader"
+    FIRST_FOLLOWER = "first run as follower"
+    STILL_LEADER = "still leader"
+    STILL_FOLLOWER = "still follower"
+    TURNED_LEADER = "turned leader"
+    TURNED_FOLLOWER = "turned follower"
+
+    @property
+    def leads(self) -> bool:
+        """Whether this report means that the candidate is the leader."""
+        return self in (RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.TURNED_LEADER)
+
+
+@dataclass(frozen=True, slots=True)
+class RoleTransition(Generic[L]):
+    """A report of this candidate's role.
+
+    Attributes:
+        report: The role, and whether it has just changed.
+        leader: The leadership guard, or None for a follower.
+    """
+
+    report: RoleReport
+    leader: L | None
+
+
+@dataclass(eq=False, repr=False)
+class Candidacy(WaitQueue, Generic[L]):
+    """Campaigns repeatedly and reports this candidate's role. Not safe for concurrent use.
+
+    Args:
+        backend: The backend for all requests.
+        rules: The queue of the election.
+        value: The candidate's value.
+        ttl: The TTL of the lease in seconds.
+        interval: How often an unchanged role is reported, in seconds.
+        make_guard: Creates the guard when this candidate is elected.
+    """
+
+    _value: bytes
+    _ttl: float
+    _interval: float
+    _make_guard: Callable[[Ownership], L]
+    _reported: bool = False
+    _ticket: Ticket | None = None  # the ticket of our key while it is queued
+    _fence: int | None = None  # create revision of that key, once it is known
+    _guard: L | None = None
+    _watch: Watching | None = None  # watches our key while this process leads
+
+    async def next(self) -> RoleTransition[L]:
+        """Return the first report immediately, and later ones on a change of role or after the interval.
+
+        Raises:
+            RequestRefused, ForkedError, ClosedError: If a request fails permanently.
+        """
+        until = self._backend.now() + self._interval
+        if not self._reported:
+            soon = AcquireOptions(self._ttl, call_deadline(self._backend, DEFAULT), wait=False)
+            report = RoleReport.FIRST_LEADER if await self._campaign(soon) else RoleReport.FIRST_FOLLOWER
+            self._reported = True
+        elif self._guard is None:
+            leads = await self._campaign(AcquireOptions(self._ttl, until))
+            report = RoleReport.TURNED_LEADER if leads else RoleReport.STILL_FOLLOWER
+        elif await self._stay_leader(self._guard, until):
+            report = RoleReport.STILL_LEADER
+        else:
+            self._stop_watching()
+            self._guard = None
+            report = RoleReport.TURNED_FOLLOWER
+        return RoleTransition(report, self._guard)
+
+    async def _campaign(self, options: AcquireOptions) -> bool:
+        """Wait for leadership while keeping the position in the queue. Return whether this candidate was elected."""
+        backend = self._backend
+        resume = grace_period_end(backend, self._ttl)
+        if resume <= backend.now():
+            try:
+                self._guard = await with_session(backend, options, partial(self._campaign_with, options=options))
+                return True
+            except (CallTimeout, LockTimeout):
+                return False
+            except RECOVERABLE as error:
+                logger.warning("the campaign for %r was interrupted and will resume: %s", self._rules.name, error)
+                resume = backend.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
+        if options.wait:
+            await backend.sleep(until=resume if options.deadline is None else min(resume, options.deadline))
+        return False
+
+    async def _campaign_with(self, session: Session, options: AcquireOptions) -> L:
+        retrier = options.retrier(self._backend, session)
+        try:
+            ticket, fence, first = await self._enter_queue(session, retrier)
+            while not first:
+                first = await self._advance(ticket, fence, options, retrier)
+            session.check()
+        except (CallTimeout, LockTimeout):
+            raise  # The candidate keeps its position until the next report.
+        except BaseException:
+            await self._leave_queue()
+            raise
+        guard = self._make_guard(Ownership(ticket, fence))
+        self._backend.hold(ticket, guard)
+        self._watch = self._watch_deletion(ticket.key, fence + 1)
+        self._ticket = self._fence = None
+        return guard
+
+    async def _enter_queue(self, session: Session, retrier: Retrier) -> tuple[Ticket, int, bool]:
+        """Create the key unless it exists. Return its ticket, its create revision and whether it is first."""
+        if self._ticket is not None and self._ticket.session is not session:
+            await self._leave_queue()
+        if self._ticket is None:
+            self._ticket = self._backend.ticket(session, self._rules.own)
+            self._backend.hold(self._ticket, self)  # The key is deleted when this object is garbage-collected.
+        if self._fence is not None:
+            return self._ticket, self._fence, False
+        self._fence, first, _ = await self._join(self._ticket, self._value, retrier)
+        return self._ticket, self._fence, first
+
+    async def _leave_queue(self) -> None:
+        ticket, self._ticket, self._fence = self._ticket, None, None
+        if ticket is not None:
+            await self._backend.withdraw(ticket)
+
+    def _watch_deletion(self, key: bytes, from_revision: int) -> Watching:
+        return self._backend.watch([WatchTarget(key, puts=False)], from_revision=from_revision)
+
+    async def _stay_leader(self, guard: L, until: float) -> bool:
+        """Return True at the time `until`, or False as soon as leadership ends."""
+        with suppress(LeaseLost, CallTimeout):
+            while guard.state not in ENDED:
+                try:
+                    if await self._wait_for_deletion(guard, until):
+                        guard._mark_lost()
+                except Compacted:
+                    self._stop_watching()
+                except ClusterReset:
+                    guard._mark_lost()
+        return guard.state not in ENDED
+
+    async def _wait_for_deletion(self, guard: L, until: float) -> bool:
+        """Return whether the leader's key was deleted, which a leader that never writes would otherwise not detect."""
+        if self._watch is not None:
+            return bool((await self._watch.next(deadline=until, session=guard._session)).events)
+        seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
+        self._watch = self._watch_deletion(guard.key, seen.header.revision + 1)
+        return seen.first is None or seen.first.create_revision != guard.fence
+
+    def _stop_watching(self) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            watch.close()
+
+    async def leave(self) -> None:
+        """Resign, or leave the queue."""
+        guard, self._guard = self._guard, None
+        self._stop_watching()
+        try:
+            await self._leave_queue()
+        finally:
+            if guard is not None:
+                await guard._release()

@@ -1,0 +1,51 @@
+"""The guard of a leader."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT
+from coord.errors import (
+    LeadershipLost,
+    LeaseLost,
+)
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+
+
+class LeadershipBase(GuardBase):
+    """The part of a leader's guard that blocking and asyncio code share."""
+
+    _kind: ClassVar[str] = "Leadership"
+    _loss_type: ClassVar[type[LeaseLost]] = LeadershipLost
+    _release_ends_block: ClassVar[bool] = True
+
+    @property
+    def term(self) -> int:
+        """The number of this term, which is the fencing token."""
+        return self.fence
+
+
+class AsyncLeadership(LeadershipBase, AsyncGuard):
+    """The guard of a leader: ``async with election.lead() as leader: ...``.
+
+    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, losing leadership also
+    cancels the block. Work that depends on leadership should stop when `ended` is set.
+    """
+
+    async def proclaim(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> None:
+        """Change the leader's value without a new election.
+
+        Raises:
+            LeadershipLost: If leadership was lost. Nothing was written.
+            NotOwner: If the leader resigned.
+            OutcomeUnknown: If the request was sent but no response arrived.
+            CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
+        """
+        # A plain put could recreate a deleted key, leaving a candidate with no process behind it.
+        await self.txn().put(self.key, value, lease=self.lease).commit(timeout=timeout)
+
+    async def resign(self) -> bool:
+        """Resign leadership. Return False if it had already ended."""
+        return await run_async(self._release())
