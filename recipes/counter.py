@@ -77,14 +77,17 @@ class StoredCounter(ChangeLog[int]):
 
     async def swap(self, transform: Callable[[int], int | None], deadline: float | None) -> int | None:
         """Replace the value with ``transform(value)`` unless that is None, and return the new value or None."""
+        new: int | None = None
 
         def compute(state: int | None, _now: int) -> int | None:
-            new = transform(value := self._value(state))
-            if new is not None and not self._options.bounds.allow(new):
-                raise self._out_of_bounds(value, new)
-            return new
+            nonlocal new
+            new = transform(self._value(state))
+            return new if new is None or self._options.bounds.allow(new) else None
 
-        return (await self.update(compute, None, deadline)).after
+        before, after = await self.update(compute, None, deadline)
+        if after is None and new is not None:
+            raise self._out_of_bounds(self._value(before), new)
+        return after
 
     def _parse(self, value: bytes) -> int:
         return int(value)

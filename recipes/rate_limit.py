@@ -22,13 +22,14 @@ from functools import lru_cache
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from coord._core.backend import Backend
+from coord._core.backend_local import BackendLocal
 from coord._core.coroutines import run_async
 from coord._core.durations import LONGEST, NO_WAIT, Duration, Timeout, at_least_zero, seconds
 from coord._core.keys import as_text
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
 from coord.errors import CallTimeout, LockTimeout, OutcomeUnknown, UsageError, WaitTimeout
-from coord.recipes._base.change_log import SECOND, ChangeLog, Period
+from coord.recipes._base.change_log import CACHED_NAMES, SECOND, ChangeLog, Period
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.wait_queue import Turn, WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
@@ -43,6 +44,9 @@ ROUNDING: Final = 1e-9
 FRESH_SECONDS: Final = 1.0
 """How long the cached state may be used to reject calls without a request."""
 
+WARN_CLOCK_LEAD: Final = SECOND
+"""If the bucket's clock is ahead of the local clock by more than this, the client logs one warning."""
+
 MAX_CLOCK_LEAD: Final = 60 * SECOND
 """If the bucket's clock is ahead of the local clock by more than this, it is considered wrong and is set back."""
 
@@ -51,6 +55,9 @@ WAITER_TTL: Final = 10.0
 
 RESERVE_SECONDS: Final = 0.1
 """A caller that has queued for longer than this leaves the refill of this many seconds to new callers."""
+
+SWITCH_BACK_SECONDS: Final = 60.0
+"""A client that returns to an earlier `per` within this time is using one name for two limits."""
 
 
 class Rate(NamedTuple):
@@ -90,6 +97,42 @@ def taken(state: BucketState, tokens: int, rate: Rate, now: int, reserve: float 
 def _parse_request(request: bytes) -> tuple[int, Rate, float]:
     tokens, per_second, burst, reserve = request.split(b" ")
     return int(tokens), Rate(float(per_second), int(burst)), float(reserve)
+
+
+class _ClientState:
+    """What a client remembers in order to report settings and clocks that disagree. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._warned = False
+        # For each name: the `per` in use, and when the client switched away from earlier ones.
+        self._pers: Callable[[bytes], list[tuple[float, dict[float, float]]]]
+        self._pers = lru_cache(CACHED_NAMES)(lambda _name: [(0.0, {})])
+
+    def check_per(self, name: bytes, per: float, now: float) -> None:
+        """Record the use of a limit, and raise `UsageError` if it switches back to a recent `per`."""
+        cell = self._pers(name)
+        current, earlier = cell[0]
+        if per == current:
+            return
+        recent = {each: at for each, at in earlier.items() if now - at < SWITCH_BACK_SECONDS}
+        if per in recent:
+            text = f"rate limit {as_text(name)!r} is used with both per={per:g} and per={current:g} seconds"
+            raise UsageError(f"{text}, which would share one bucket; give each limit its own name", name=as_text(name))
+        cell[0] = per, {**recent, current: now}
+
+    def warn_clock_lead(self, name: bytes, lead: int) -> None:
+        """Log only once, because a wrong clock affects every name, and there may be one for each user."""
+        if not self._warned:
+            self._warned = True
+            logger.warning(
+                "rate limit %r was written by a host whose clock is %.1f s ahead of the local clock; that host gets"
+                " most of the tokens until the clocks are synchronized",
+                as_text(name),
+                lead / SECOND,
+            )
+
+
+_clients: Final = BackendLocal(_ClientState)
 
 
 class TokenBucket(ChangeLog[BucketState]):
@@ -182,10 +225,9 @@ class TokenBucket(ChangeLog[BucketState]):
 
     def _corrected(self, state: BucketState, now: int) -> BucketState:
         tokens, clock = state
-        if clock - now <= MAX_CLOCK_LEAD:
-            return state
-        _warn_clock_lead(self._name, clock, self._wall_clock)
-        return tokens, now
+        if clock - now > WARN_CLOCK_LEAD:
+            _clients.of(self._backend).warn_clock_lead(self._name, clock - now)
+        return state if clock - now <= MAX_CLOCK_LEAD else (tokens, now)
 
     def _parse(self, value: bytes) -> BucketState:
         tokens, clock = value.split(b" ")
@@ -208,18 +250,12 @@ class TokenBucket(ChangeLog[BucketState]):
         return Period(linger, end)
 
 
-@lru_cache(maxsize=256)  # once for each wrong time
-def _warn_clock_lead(name: bytes, clock: int, wall_clock: Callable[[], float]) -> None:
-    text = "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back"
-    logger.warning(text, as_text(name), clock / SECOND - wall_clock())
-
-
 class AsyncRateLimit(Named):
     """A rate limit shared between processes: ``await client.rate_limit("mails", 100).acquire()``.
 
     The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
     every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
-    Threads and tasks can share one object.
+    Two limits need two names, even if their periods differ. Threads and tasks can share one object.
 
     Provisional: it may change in a minor release.
 
@@ -251,7 +287,7 @@ class AsyncRateLimit(Named):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
         key, speed = self._key, Rate(rate / length, capacity)
-        self._rate = speed
+        self._rate, self._per = speed, length
         self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
     async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> Literal[True]:
@@ -264,10 +300,11 @@ class AsyncRateLimit(Named):
             WaitTimeout: If the tokens are not available in time, or immediately if they cannot be. Its `retry_after`
                 is an estimate, which ignores other callers.
             CallTimeout: If the server is unreachable.
-            UsageError: If `n` exceeds the burst.
+            UsageError: If `n` exceeds the burst, or the client switches back to a `per` that it used for this name
+                within the last minute.
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
-        await run_async(self._bucket().acquire(self._check_tokens(n), options))
+        await run_async(self._bucket().acquire(self._check_request(n), options))
         return True
 
     async def try_acquire(self, n: int = 1) -> bool:
@@ -275,9 +312,10 @@ class AsyncRateLimit(Named):
 
         Raises:
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
-            UsageError: If `n` exceeds the burst.
+            UsageError: If `n` exceeds the burst, or the client switches back to a `per` that it used for this name
+                within the last minute.
         """
-        tokens = self._check_tokens(n)
+        tokens = self._check_request(n)
         self._client._backend.check_reachable()
         return not await run_async(self._bucket().take(tokens, self._deadline(DEFAULT)))
 
@@ -297,5 +335,7 @@ class AsyncRateLimit(Named):
         """
         await run_async(self._bucket().clear(self._deadline(timeout)))
 
-    def _check_tokens(self, n: int) -> int:
-        return check_int(n, "n", minimum=1, maximum=self._rate.burst)
+    def _check_request(self, n: int) -> int:
+        tokens, backend = check_int(n, "n", minimum=1, maximum=self._rate.burst), self._client._backend
+        _clients.of(backend).check_per(self._key, self._per, backend.now())
+        return tokens

@@ -40,13 +40,12 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
     Raises:
         CoordError: As in `Backend.grant`.
     """
-    step = 2.0 ** math.floor(math.log2(max(MIN_STEP_SECONDS, ttl / STEPS_PER_TTL)))
-    if ttl + MARGIN_SECONDS + step > LONGEST_TTL:
+    if ttl + MARGIN_SECONDS + _step(ttl) > LONGEST_TTL:
         return 0
     leases = _leases.of(backend)
     while True:
         now = backend.now()
-        expiry = math.ceil((now + ttl + MARGIN_SECONDS) / step) * step
+        expiry = _expiry(now, ttl)
         lease = leases.get(expiry)
         if lease is not None and lease.id:
             lease.keys.update(map(hash, keys))  # before the check, so that threads cannot exceed the limit together
@@ -58,10 +57,30 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
         lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
         for past in [each for each in leases.copy() if each < now]:
             leases.pop(past, None)
-        lease.id = await backend.grant(expiry - now, deadline=deadline)
+        try:
+            lease.id = await backend.grant(expiry - now, deadline=deadline)
+        except BaseException:
+            # Otherwise the next caller would wait for this grant until its own timeout, and fail in the same way.
+            lease.requested_at = -math.inf
+            raise
         return lease.id
+
+
+def has_shared_lease(backend: Backend, ttl: float) -> bool:
+    """Return whether the client has already been granted a lease that `shared_lease` would use for this TTL."""
+    lease = _leases.of(backend).get(_expiry(backend.now(), ttl))
+    return lease is not None and lease.id != 0
 
 
 def forget_shared_leases(backend: Backend) -> None:
     """Stop using the current leases, because the server has reported one of them as missing."""
     _leases.of(backend).clear()
+
+
+def _step(ttl: float) -> float:
+    return 2.0 ** math.floor(math.log2(max(MIN_STEP_SECONDS, ttl / STEPS_PER_TTL)))
+
+
+def _expiry(now: float, ttl: float) -> float:
+    step = _step(ttl)
+    return math.ceil((now + ttl + MARGIN_SECONDS) / step) * step

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 from coord._core.backend import Backend, Session
 from coord._core.backend_local import BackendLocal
 from coord._core.model import KeyValue, RangeResult, TxnResult
-from coord._core.shared_leases import forget_shared_leases, shared_lease
+from coord._core.shared_leases import forget_shared_leases, has_shared_lease, shared_lease
 from coord.errors import CoordError, LeaseNotFound, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.keys import ROOT, own_range
@@ -68,6 +68,10 @@ class Period(NamedTuple):
     def encode(self) -> bytes:
         """Return the start of the base's value. The width is fixed, so that the server can compare it."""
         return b"@%018d:%018d " % self
+
+    def ttl_at(self, now: int) -> float:
+        """Return for how many seconds a key that is written at `now` must exist."""
+        return (self.end + self.linger - now) / SECOND
 
 
 class Snapshot(NamedTuple, Generic[S]):
@@ -152,6 +156,12 @@ class ChangeLog(ABC, Generic[S]):
     bare_after: ClassVar[int] = 16
     """After this many successful swaps in a row, a swap is first sent without its fallback, which halves its cost."""
 
+    long_lease: ClassVar[float] = 60.0
+    """A lease of more seconds than this is requested only for a key that needs it, even if that costs a request.
+
+    Otherwise every short-lived client that charges a monthly quota would leave an empty lease for a month.
+    """
+
     def __init__(self, backend: Backend, recipe: bytes, name: bytes, wall_clock: Callable[[], float]) -> None:
         self._backend = backend
         self._recipe = recipe
@@ -233,9 +243,9 @@ class ChangeLog(ABC, Generic[S]):
                     raise
                 after = None
             period = self._period(current, now)
-            # Even a rejected update has to prolong a state that would expire while it still limits this caller.
-            rewrite = before != stored or bool(current and period and period.linger > current.linger)
-            if after is not None or (fresh and rewrite):
+            rewrite = before != stored or (stored is not None and _must_replace(current, period))
+            read_first = not fresh and period != current and self._lacks_long_lease(period, now)
+            if (after is not None and not read_first) or (fresh and rewrite):
                 change = None if describe is None or rewrite else describe(now)
                 seen, outcome = await self._write(_Attempt(seen, now, period, Outcome(before, after), change), deadline)
                 if outcome is not None:
@@ -278,27 +288,22 @@ class ChangeLog(ABC, Generic[S]):
         return seen
 
     async def _new_receipt(self, session: Session, retrier: Retrier) -> Receipt:
-        ticket = self._backend.ticket(session, ROOT + self._recipe + b"/!receipts")
-        receipt = Receipt(ticket, b"0")
-        self._backend.hold(ticket, receipt)
-        try:
-            await retrier.claim(ticket, Txn((missing(ticket.key),), (Put(ticket.key, receipt.stored, session.lease),)))
-        except BaseException:
-            await self._backend.withdraw(ticket)
-            raise
+        receipt = Receipt(self._backend.ticket(session, ROOT + self._recipe + b"/!receipts"), b"0")
+        await receipt.create(retrier)
         return receipt
 
     async def _send(self, attempt: _Attempt[S], receipt: Receipt, retrier: Retrier) -> Snapshot[S]:
         seen, period, count = attempt.seen, attempt.period, receipt.increment()
-        if seen.swaps >= self.bare_after and period == seen.period and (base := self._base(attempt, 0)):
+        writes = (count, Delete(self._changes, self._end)) if seen.changes else (count,)
+        bare = seen.swaps >= self.bare_after or self._lacks_long_lease(period, attempt.now)
+        if bare and period == seen.period and (base := self._base(attempt, 0)):
             # If this fails, it counts as a copy of the complete request that was never executed.
-            response = await self._resolve(Txn((receipt.unchanged, *self._unchanged(attempt)), (base, count)), retrier)
-            if response.succeeded:
+            swap = Txn((receipt.unchanged, *self._unchanged(attempt)), (base, *writes))
+            if response := await self._resolve(swap, retrier):
                 return self._swapped(attempt, base, response)
         key, lease = self._unused_key(seen, receipt), 0
-        if period is not None:
-            ttl = (period.end + period.linger - attempt.now) / SECOND
-            lease = await self._lease((self._key, key), ttl, retrier)
+        if period is not None and (period != seen.period or attempt.change is not None):
+            lease = await self._lease((self._key, key), period.ttl_at(attempt.now), retrier)
         append, base = self._append(attempt, key, lease), self._base(attempt, lease)
         if append and not base:
             # Fast path without a nested transaction. If it fails, the complete request below determines the cause.
@@ -308,8 +313,7 @@ class ChangeLog(ABC, Generic[S]):
         then = (self._read_all, count) if append is None else (append, self._read_all, count)
         request = Txn((receipt.unchanged,), then, (Get(count.key),))
         if base:
-            writes = (base, count, Delete(self._changes, self._end)) if seen.changes else (base, count)
-            request = Txn((*request.compares, *self._unchanged(attempt)), writes, (request,))
+            request = Txn((*request.compares, *self._unchanged(attempt)), (base, *writes), (request,))
         response = await self._resolve(request, retrier)
         if base and response.succeeded:
             return self._swapped(attempt, base, response)
@@ -322,6 +326,10 @@ class ChangeLog(ABC, Generic[S]):
         revision, state, swaps = response.header.revision, _stored(attempt.outcome), attempt.seen.swaps + 1
         written = KeyValue(base.key, base.value, 0, revision)
         return Snapshot(revision, self._backend.now(), written, attempt.period, (), None, state, True, swaps)
+
+    def _lacks_long_lease(self, period: Period | None, now: int) -> bool:
+        ttl = 0 if period is None else period.ttl_at(now)
+        return ttl > self.long_lease and not has_shared_lease(self._backend, ttl)
 
     async def _lease(self, keys: tuple[bytes, ...], ttl: float, retrier: Retrier) -> int:
         try:
@@ -442,6 +450,14 @@ class ChangeLog(ABC, Generic[S]):
         if snapshot.revision >= cached.snapshot.revision:
             cached.snapshot = snapshot
         return snapshot
+
+
+def _must_replace(current: Period | None, wanted: Period | None) -> bool:
+    """Return whether even a rejected update has to store its period.
+
+    Otherwise a full counter would never restart, and a bucket would expire while it still limits a slower caller.
+    """
+    return wanted is not None and (current is None or wanted.linger > current.linger)
 
 
 def _split_period(value: bytes) -> tuple[Period | None, bytes]:

@@ -214,7 +214,12 @@ class GuardBase(Checked):
 
     def _loss(self) -> LeaseLost:
         text = f"{self._kind.lower()} {self.name!r} was lost: {self.cause}"
-        return self._loss_type(text, cause=self.cause, lease=self.lease, name=self.name, fence=self.fence)
+        error = self._loss_type(text, cause=self.cause, lease=self.lease, name=self.name, fence=self.fence)
+        try:
+            self._session.check()
+        except LeaseLost as lost:  # its cause says why the renewals failed
+            error.__cause__ = lost
+        return error
 
     def _not_owner(self) -> NotOwner:
         return NotOwner(f"{self._kind.lower()} {self.name!r} has already been released", name=self.name)

@@ -3,12 +3,15 @@
 A receipt is a key on the client's lease that counts the writes made with it. Each write compares and increments the
 receipt in the same transaction. A duplicate request therefore fails, and the receipt shows that the original was
 applied.
+
+A late copy of the request that created a receipt can create it again after it was deleted. A late copy of the first
+write must not pass then, so a receipt is identified by its create revision.
 """
 
 from __future__ import annotations
 
 from coord._core.backend import Session, Ticket
-from coord._core.model import KeyValue, RangeResult
+from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn, missing
 from coord.recipes._base.retry import Retrier
 
@@ -19,16 +22,33 @@ class Receipt:
     Attributes:
         count: Number of writes that are known to have been applied.
         stored: Current value of the key: the count, optionally followed by a space and the last result.
+        created: The create revision of the key.
     """
 
     def __init__(self, ticket: Ticket, stored: bytes) -> None:
         self.ticket = ticket
         self.count = 0
         self.stored = stored
+        self.created = 0
+
+    async def create(self, retrier: Retrier, *reads: Get) -> TxnResult:
+        """Create the key, and return a result that begins with those of `reads`. On failure, the key is deleted."""
+        ticket, backend = self.ticket, retrier.backend
+        backend.hold(ticket, self)
+        try:
+            put = Put(ticket.key, self.stored, ticket.session.lease)
+            result = await retrier.claim(ticket, Txn((missing(ticket.key),), (*reads, put), (*reads, Get(ticket.key))))
+        except BaseException:
+            await backend.withdraw(ticket)
+            raise
+        self.created = result.header.revision if result.succeeded else result.range(-1).items[0].create_revision
+        return result
 
     @property
     def unchanged(self) -> Compare:
         """A condition that holds until the next write is applied. Versions are cheaper to compare than values."""
+        if self.count == 0:
+            return Compare(self.ticket.key, Attribute.MOD, Relation.EQUAL, self.created)
         return Compare(self.ticket.key, Attribute.VERSION, Relation.EQUAL, self.count + 1)
 
     def increment(self, result: bytes = b"") -> Put:
@@ -46,7 +66,7 @@ class Receipt:
 
     def shows_not_applied(self, found: KeyValue | None) -> bool:
         """Return whether the stored receipt still exists and is unchanged."""
-        return found is not None and found.value == self.stored
+        return found is not None and found.create_revision == self.created and found.value == self.stored
 
 
 class ReceiptPool:
@@ -70,13 +90,5 @@ class ReceiptPool:
                 break
             if receipt.ticket.session is session:
                 return receipt, None
-        ticket = retrier.backend.ticket(session, self._prefix)
-        try:
-            create = Put(ticket.key, self._initial, session.lease)
-            response = await retrier.claim(ticket, Txn((missing(ticket.key),), (read, create), (read,)))
-            receipt = Receipt(ticket, self._initial)
-            retrier.backend.hold(ticket, receipt)
-            return receipt, response.range(0)
-        except BaseException:
-            await retrier.backend.withdraw(ticket)
-            raise
+        receipt = Receipt(retrier.backend.ticket(session, self._prefix), self._initial)
+        return receipt, (await receipt.create(retrier, read)).range(0)

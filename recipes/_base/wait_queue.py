@@ -148,6 +148,12 @@ class WaitQueue:
         self, session: Session, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]
     ) -> G:
         """Make one attempt of `take`, for use in `with_session`."""
+        if not options.wait:
+            await reject_if_blocked([self], options.retrier(self._backend, session))
+        return await self.enter(session, value, options, own)
+
+    async def enter(self, session: Session, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]) -> G:
+        """Like `take_with`, for a caller that has already called `reject_if_blocked` if it does not wait."""
         retrier = options.retrier(self._backend, session)
         waiter, joined = Waiter(), self._backend.now()
         ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
@@ -226,13 +232,15 @@ class WaitQueue:
         # Also watch our own key, which can be deleted while the predecessor's remains for hours.
         await self._wait_gone(blockers, ticket.key, revision, retrier)
 
-    def _ahead(self, fence: int, limit: int) -> Get:
-        """Return the request for the keys created before `fence`, newest first.
+    def _newest(self, limit: int) -> Get:
+        """Return the request for the newest keys, newest first.
 
         It includes values because etcd 3.7 otherwise omits the lease, which distinguishes contenders from other data.
         """
-        start, end = self._rules.start, self._rules.end
-        return Get(start, end, limit=limit, order=Order.DESCEND, target=Target.CREATE, max_create_revision=fence - 1)
+        return Get(self._rules.start, self._rules.end, limit=limit, order=Order.DESCEND, target=Target.CREATE)
+
+    def _ahead(self, fence: int, limit: int) -> Get:
+        return self._newest(limit)._replace(max_create_revision=fence - 1)
 
     async def _rivals_ahead(self, fence: int, retrier: Retrier) -> list[KeyValue]:
         return self._rivals((await retrier.txn(Txn(then=(self._ahead(fence, 0),)))).range(0).items)
@@ -247,6 +255,18 @@ class WaitQueue:
 
     def _rivals(self, items: Sequence[KeyValue]) -> list[KeyValue]:
         return [item for item in items if self._rules.is_rival(item)]
+
+
+async def reject_if_blocked(queues: Sequence[WaitQueue], retrier: Retrier) -> None:
+    """Raise `LockTimeout` if a new contender would have to wait in one of the queues. This never admits a caller.
+
+    The key of a rejected caller blocks others until it is deleted. If every caller that does not wait created one, a
+    hundred of them would keep each other out of a free lock.
+    """
+    seen = await retrier.txn(Txn(then=tuple(queue._newest(queue._window) for queue in queues)))
+    for position, queue in enumerate(queues):
+        if queue._blockers(queue._rivals(seen.range(position).items)):
+            raise not_acquired(queue._rules.name)
 
 
 async def with_session(

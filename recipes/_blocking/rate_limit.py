@@ -15,7 +15,7 @@ from coord.errors import UsageError
 from coord.recipes._base.change_log import SECOND
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.waiting import acquire_options
-from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket
+from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket, _clients
 
 
 class RateLimit(Named):
@@ -23,7 +23,7 @@ class RateLimit(Named):
 
     The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
     every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
-    Threads and tasks can share one object.
+    Two limits need two names, even if their periods differ. Threads and tasks can share one object.
 
     Provisional: it may change in a minor release.
 
@@ -55,7 +55,7 @@ class RateLimit(Named):
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
         capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
         key, speed = self._key, Rate(rate / length, capacity)
-        self._rate = speed
+        self._rate, self._per = speed, length
         self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
 
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> Literal[True]:
@@ -68,10 +68,11 @@ class RateLimit(Named):
             WaitTimeout: If the tokens are not available in time, or immediately if they cannot be. Its `retry_after`
                 is an estimate, which ignores other callers.
             CallTimeout: If the server is unreachable.
-            UsageError: If `n` exceeds the burst.
+            UsageError: If `n` exceeds the burst, or the client switches back to a `per` that it used for this name
+                within the last minute.
         """
         options = acquire_options(self._client._backend, WAITER_TTL, at_least_zero(timeout))
-        run_blocking(self._bucket().acquire(self._check_tokens(n), options))
+        run_blocking(self._bucket().acquire(self._check_request(n), options))
         return True
 
     def try_acquire(self, n: int = 1) -> bool:
@@ -79,9 +80,10 @@ class RateLimit(Named):
 
         Raises:
             CallTimeout: If the server is unreachable. The tokens may have been consumed.
-            UsageError: If `n` exceeds the burst.
+            UsageError: If `n` exceeds the burst, or the client switches back to a `per` that it used for this name
+                within the last minute.
         """
-        tokens = self._check_tokens(n)
+        tokens = self._check_request(n)
         self._client._backend.check_reachable()
         return not run_blocking(self._bucket().take(tokens, self._deadline(DEFAULT)))
 
@@ -101,5 +103,7 @@ class RateLimit(Named):
         """
         run_blocking(self._bucket().clear(self._deadline(timeout)))
 
-    def _check_tokens(self, n: int) -> int:
-        return check_int(n, "n", minimum=1, maximum=self._rate.burst)
+    def _check_request(self, n: int) -> int:
+        tokens, backend = check_int(n, "n", minimum=1, maximum=self._rate.burst), self._client._backend
+        _clients.of(backend).check_per(self._key, self._per, backend.now())
+        return tokens

@@ -35,7 +35,7 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership, PositionLost, WaitQueue, check_position, election_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
 from coord.recipes.jobs.runs import JobRun, RunOutcome, new_run, parse_run
-from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
+from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running, next_version
 
 logger = logging.getLogger("coord.once")
 P = ParamSpec("P")
@@ -95,7 +95,7 @@ class OnceJob(Generic[G]):
             run = new_run(guard, by, self._wall(), self._next_attempt(seen))
             compares = (*guard.proof, unchanged(self._state, seen))
             reads = (Get(guard.key, keys_only=True), Get(self._state))
-            result = await retrier.txn(Txn(compares, (Put(self._state, run._encode()),), reads))
+            result = await retrier.txn(Txn(compares, (Put(self._state, run._encode()), next_version(guard.key)), reads))
             if result.succeeded:
                 break
             check_position(result, guard.fence)

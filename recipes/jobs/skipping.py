@@ -1,14 +1,15 @@
 """Decides whether work may be skipped because another process holds its key.
 
-The key alone is not enough: it outlives a killed process by up to one TTL, which is exactly when a task queue
-redelivers that process's task. The holder is known to be alive only if it renews its lease, or writes to its key to
+The key alone is not enough. It may belong to a caller that was rejected too, so the holder writes its key again when it
+starts the work. The key also outlives a killed process by up to one TTL, which is exactly when a task queue redelivers
+that process's task. The holder is known to be alive only if it renews its lease, or writes its key a third time to
 report success.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -17,7 +18,7 @@ from coord._core.durations import Timeout
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseInfo
 from coord.errors import AlreadyRunning, CallTimeout, Compacted, LockTimeout, UsageError
-from coord.ops import Get, Order, Target
+from coord.ops import Get, Order, Put, Target
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
@@ -29,6 +30,15 @@ POLL_SECONDS: Final = 0.2
 
 STALL_SECONDS: Final = 1.0
 """A server that was suspended for longer than this extends all leases, which looks like a renewal."""
+
+QUEUED: Final = 1
+STARTED: Final = 2
+"""The versions of a caller's key. A higher one reports success."""
+
+
+def next_version(key: bytes) -> Put:
+    """Return the write with which a holder reports its start or its success."""
+    return Put(key, ignore_value=True, ignore_lease=True)
 
 
 def check_on_conflict(on_conflict: str) -> str:
@@ -80,12 +90,17 @@ async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
     holder = before.first
     if holder is None:
         return False
+    changes, since = [WatchTarget(holder.key)], before.header.revision + 1
+    if holder.version == QUEUED:
+        with suppress(CallTimeout):
+            await Retrier(backend, backend.now() + POLL_SECONDS).watch(changes, since, lambda _: True)
+        return False
     if (
-        holder.version > 1
+        holder.version > STARTED
         or holder.lease == (await backend.session(ttl, deadline=call_deadline(backend, DEFAULT))).lease
     ):
         return True
-    with closing(backend.watch([WatchTarget(holder.key)], from_revision=before.header.revision + 1)) as watch:
+    with closing(backend.watch(changes, from_revision=since)) as watch:
         lease = _LeaseObserver(backend, holder)
         while not await lease.renewed():
             try:

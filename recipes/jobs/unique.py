@@ -20,7 +20,7 @@ from coord._core.error_groups import TRANSIENT
 from coord._core.keys import as_text
 from coord._core.model import DEFAULT
 from coord.errors import AlreadyDone, AlreadyRunning, LeaseLost, LeaseNotFound, SpaceExceeded
-from coord.ops import Get, Put, Txn
+from coord.ops import Get, Put, Txn, missing, version
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import AsyncGuarded, take_and_prepare
 from coord.recipes._base.guard import AsyncGuard, GuardBase
@@ -29,7 +29,7 @@ from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import Ownership, WaitQueue, check_position, lock_rules
 from coord.recipes._base.waiting import AcquireOptions
-from coord.recipes.jobs.skipping import check_on_conflict, enter_unless_running
+from coord.recipes.jobs.skipping import QUEUED, check_on_conflict, enter_unless_running, next_version
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -57,13 +57,16 @@ class UniqueRuns(Generic[G]):
         # This comes first, because callers that wait for the next period occupy the queue.
         if not options.wait and (await options.retrier(self._backend).read(Get(self._done))).items:
             raise self._already_done()
-        prepare = functools.partial(self._wait_for_next_period, wait=options.wait)
+        prepare = functools.partial(self._start, wait=options.wait)
         guard: G = (await take_and_prepare(self._queue, by, options, self._make_guard, prepare))[0]
         return guard
 
-    async def _wait_for_next_period(self, guard: G, retrier: Retrier, *, wait: bool) -> None:
+    async def _start(self, guard: G, retrier: Retrier, *, wait: bool) -> None:
+        """Wait for the next period, and report the start of the run to callers in `confirm_holder`."""
+        may_start = (*guard.proof, version(guard.key) == QUEUED, missing(self._done))
+        reads = (Get(guard.key, keys_only=True), Get(self._done, keys_only=True))
         while True:
-            seen = await retrier.txn(Txn(then=(Get(guard.key, keys_only=True), Get(self._done, keys_only=True))))
+            seen = await retrier.txn(Txn(may_start, (*reads, next_version(guard.key)), reads))
             check_position(seen, guard.fence)
             if not seen.range(1).items:
                 guard._session.check()
@@ -80,7 +83,7 @@ class UniqueRuns(Generic[G]):
         if left <= 0:
             # This only informs callers in `confirm_holder`. If it fails, one of them runs the work again.
             with suppress(*TRANSIENT, SpaceExceeded):
-                report = Txn(guard.proof, (Put(guard.key, by, guard.lease),))
+                report = Txn(guard.proof, (next_version(guard.key),))
                 await self._backend.txn(report, deadline=self._backend.now() + NO_WAIT)
             return
         retrier = Retrier(self._backend, None, guard._session)

@@ -31,6 +31,7 @@ from coord.recipes._base.wait_queue import (
     WaitQueue,
     lock_rules,
     reader_rules,
+    reject_if_blocked,
     with_session,
     writer_rules,
 )
@@ -74,12 +75,15 @@ async def take_all(
     backend: Backend, members: Sequence[LockSpec], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
 ) -> G:
     """Like `WaitQueue.take`, for several names. If one of them is lost in the meantime, start over."""
+    queues = [WaitQueue(backend, member.rules) for member in members]
 
     async def attempt(session: Session) -> G:
+        if not options.wait:
+            await reject_if_blocked(queues, options.retrier(backend, session))
         kept: list[Turn] = []
         try:
-            for member in members:
-                kept.append(await WaitQueue(backend, member.rules).take_with(session, value, options, Turn))
+            for queue in queues:
+                kept.append(await queue.enter(session, value, options, Turn))
             won = {member: each.ownership for member, each in zip(members, kept, strict=True)}
             # The first key may have been deleted during the wait for the last.
             retrier = options.retrier(backend, session)

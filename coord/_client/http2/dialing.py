@@ -22,6 +22,7 @@ from typing import Any, Final
 from coord._client.address import Endpoint
 from coord._client.http2.exchange import C, Exchange, ProtocolError, TransportError
 from coord._client.tls import Tls, file_stamps, ssl_context
+from coord._client.unexpected import unexpected
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, Mailbox
@@ -299,6 +300,7 @@ class Address:
 
         Raises:
             OSError: If there is no such host.
+            RequestError: If the lookup raised any other exception.
         """
         if self._known is not None:
             return self._known
@@ -309,6 +311,8 @@ class Address:
         answer = lookup.answer
         if isinstance(answer, OSError):
             raise answer
+        if isinstance(answer, Exception):
+            raise unexpected(f"the lookup of {self._name[0]}", answer)
         return answer
 
 
@@ -321,7 +325,7 @@ class _Lookup:
     """
 
     def __init__(self, name: tuple[str, str]) -> None:
-        self.answer: list[SocketAddress] | OSError | None = None
+        self.answer: list[SocketAddress] | Exception | None = None
         self.waiting: set[Mailbox | AsyncMailbox] = set()
         self._name = name
         self._ended = 0.0
@@ -336,10 +340,10 @@ class _Lookup:
         return self.answer is not None and now() - self._ended > _LOOKUP_VALID_SECONDS
 
     def _ask(self) -> None:
-        answer: list[SocketAddress] | OSError
+        answer: list[SocketAddress] | Exception
         try:
             answer = _look_up(*self._name)
-        except OSError as error:
+        except Exception as error:  # noqa: BLE001  # the lookup would otherwise be pending forever
             answer = error
         self._ended = now()
         self.answer = answer

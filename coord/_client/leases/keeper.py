@@ -19,6 +19,7 @@ from coord._client.leases.key_checks import KeyChecker
 from coord._client.leases.ledger import Ledger, Ticket
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord._client.leases.requests import Commit, KeeperContext, Request, Revoke
+from coord._client.unexpected import unexpected
 from coord._core.clock import now as system_clock
 from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
@@ -85,6 +86,7 @@ class Keeper:
         self.ledger = Ledger(self._context)
         self.key_checker = KeyChecker(self._context)
         self.bound = True
+        self._failure: BaseException | None = None
         self._next_retirement = -math.inf
         self._close_deadline = math.inf  # shutdown deadline; infinity while open
         self._final_value_deadline = math.inf  # shutdown waits until then for the final values of declared keys
@@ -125,7 +127,7 @@ class Keeper:
 
     def _add_request(self, token: object, ttl: int, bound: bool, callback: Callable[[Outcome], None]) -> None:
         if self._close_deadline < math.inf:
-            self._context.callbacks.append(partial(callback, ClosedError("the client was closed")))
+            self._context.callbacks.append(partial(callback, self.closed_error()))
             return
         session = self._find_or_create_session(ttl, bound)
         if session.use():
@@ -304,13 +306,26 @@ class Keeper:
             return False
         return not self._sessions or self._context.clock() >= self._close_deadline
 
+    def fail(self, cause: BaseException) -> None:
+        """Abandon all sessions, because `cause` has ended the driver. The driver must then call `close`."""
+        self._failure = cause
+        for session in self._sessions:
+            session.last_error = self.closed_error()
+        self.lose_all("unreachable")
+
+    def closed_error(self) -> CoordError:
+        """Return the error for a call that needs the keeper after it was closed. May be called from any thread."""
+        if self._failure is None:
+            return ClosedError("the client was closed")
+        return unexpected("the thread that renews the client's leases", self._failure)
+
     def _run_commands(self) -> None:
         while self._commands:
             self._commands.popleft()()
 
     def _check_open(self) -> None:
         if self._close_deadline < math.inf:
-            raise ClosedError("the client was closed")
+            raise self.closed_error()
 
     def _end_unneeded_while_closing(self, now: float) -> None:
         """During shutdown, abandon all sessions except those still needed to write a final value."""
@@ -318,7 +333,7 @@ class Keeper:
             return
         for declaration in self.declarations:
             if now >= self._final_value_deadline or not declaration.final_value_pending:
-                declaration.end(ClosedError("the client was closed"))
+                declaration.end(self.closed_error())
         self._remove_ended_declarations()
         needed = [each.session for each in self.declarations]
         for session in self._sessions:

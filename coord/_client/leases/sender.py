@@ -14,10 +14,11 @@ from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection.history import History
 from coord._client.settings import Settings
+from coord._client.unexpected import unexpected
 from coord._core import clock
 from coord._wire import error_mapping, methods
 from coord._wire.statuses import Status
-from coord.errors import CallTimeout, CoordError, RequestError, Unavailable
+from coord.errors import CallTimeout, CoordError, RequestError
 
 T = TypeVar("T")
 
@@ -104,16 +105,17 @@ class RequestSender:
         except CoordError as error:
             done(None, error)
             if isinstance(error, RequestError) and not error_mapping.lookup(Status(error.code, error.text)).reached:
-                try:
-                    self._connection.revive(clock.now() + REVIVE_SECONDS)
-                except CoordError as failure:
-                    self._on_no_server(failure)
-        except BaseException as error:
-            # A bug kills this thread, but the requester must still get a result.
-            done(None, Unavailable(f"a keeper request failed: {error!r}"))
-            raise
+                self._revive()
+        except BaseException as error:  # noqa: BLE001  # the requester must get a result, and the pool needs its thread
+            done(None, unexpected(f"the request {call.method.name}", error))
         else:
             done(result, None)
+
+    def _revive(self) -> None:
+        try:
+            self._connection.revive(clock.now() + REVIVE_SECONDS)
+        except Exception as error:  # noqa: BLE001  # passed on to the callers
+            self._on_no_server(error if isinstance(error, CoordError) else unexpected("starting the server", error))
 
 
 class _Workers:

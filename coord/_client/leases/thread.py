@@ -30,7 +30,7 @@ from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
 from coord._core.waiting import OneShotEvent
 from coord._system import exits
 from coord._wire.methods import OWNER_METADATA
-from coord.errors import ClosedError, ClusterReset, CoordError
+from coord.errors import ClusterReset, CoordError
 
 logger = logging.getLogger("coord.keeper")
 
@@ -85,7 +85,7 @@ class KeeperThread:
         if self._thread is not None:
             return
         if self._closing:
-            raise ClosedError("the client was closed")
+            raise self.keeper.closed_error()
         check_poll()
         self._waker.fileno()  # opened here, so that running out of descriptors raises in the caller
         hook_worker_exit()
@@ -150,8 +150,10 @@ class KeeperThread:
                 self._waker.wait(None if until is None else until - clock.now())
                 while self._events:
                     self._events.popleft()()
+        except BaseException as error:
+            self.keeper.fail(error)
+            raise
         finally:
-            # Also after an unexpected error: callers must not rely on leases that are no longer renewed.
             self._closing = True
             self.keeper.close(clock.now())
             self.keeper.lose_all("closed")

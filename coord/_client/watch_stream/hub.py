@@ -24,6 +24,7 @@ from coord._client import calls
 from coord._client._blocking.connection.connection import Connection, Stream
 from coord._client.connection.connection import AsyncConnection, AsyncStream, StreamEnded
 from coord._client.http2.waker import Waker
+from coord._client.unexpected import unexpected
 from coord._client.watch_stream.inbox import Inbox
 from coord._client.watch_stream.machine import SilentStream, WatchMachine
 from coord._core import clock, fork
@@ -38,7 +39,6 @@ from coord.errors import (
     ClusterReset,
     CoordError,
     ForkedError,
-    RequestError,
     Unavailable,
 )
 from coord.ops import Txn
@@ -182,8 +182,7 @@ class _Hub(ABC):
         """Fail all watches, because their thread or task has exited with this error."""
         end: CoordError = ClosedError("the client was closed")
         if isinstance(error, Exception):  # a bug in coord
-            end = RequestError(f"the watch stream failed: {error!r}")
-            end.__cause__ = error
+            end = unexpected("the watch stream", error)
         self._machine.on_stream_end(end, clock.now())
         while self._inboxes:
             self._inboxes.popitem()[1].fail(end)
