@@ -1128,7 +1128,7 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
 
     The limit is a token bucket that refills at a fixed rate. Its keys are deleted some time after it is full again, so
     every user can have a limit of their own. A changed rate applies immediately, but does not refill the bucket.
-    Threads and tasks can share one object.
+    Two limits need two names, even if their periods differ. Threads and tasks can share one object.
 
     Provisional: it may change in a minor release.
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
+
 import pytest
 
 from coord._core.coroutines import run_blocking
@@ -123,6 +126,7 @@ def test_a_delayed_duplicate_of_a_folded_change_is_not_applied() -> None:
 
 def test_a_counter_restarts_after_its_period(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys expire one by one, and none of them may count early or late."""
+    monkeypatch.setattr(StoredCounter, "long_lease", math.inf)  # so that each client appends under its own lease
     sandbox = place_with_wall_clock(monkeypatch)
 
     def after(seconds: float) -> Counter:
@@ -185,3 +189,42 @@ def test_after_a_revoked_lease_the_next_change_succeeds() -> None:
     counter.add()
     sandbox.server.revoke(client.sessions()[0].lease)
     assert counter.add() == 2
+
+
+@pytest.mark.parametrize("charge", [Counter.add, lambda quota: quota.update(lambda value: value + 1)])
+def test_a_rejected_update_starts_the_period(monkeypatch: pytest.MonkeyPatch, charge: Callable[[Counter], int]) -> None:
+    sandbox = place_with_wall_clock(monkeypatch)
+    Counter(sandbox.client(), "stock").add(10)
+    quota = Counter(sandbox.client(), "stock", maximum=10, period=60)
+    for _ in range(2):
+        with pytest.raises(OutOfBounds, match="from 10 to 11"):
+            charge(quota)
+        sandbox.clock.advance(31)
+    assert charge(quota) == 1
+
+
+def test_clients_that_charge_an_existing_quota_request_no_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    sandbox = place_with_wall_clock(monkeypatch)
+    quotas = [Counter(sandbox.client(), "stock", period="30d") for _ in range(5)]
+    assert [quota.add() for quota in quotas] == [1, 2, 3, 4, 5]
+    quotas[1].set(20)  # after a conflict
+    assert [client.requests.count("grant") for client in sandbox.clients] == [1, 0, 0, 0, 0]
+    assert [quotas[2].add(), Counter(sandbox.client(), "stock", period="30d").add()] == [21, 22]
+    assert sandbox.server.keys(NUMBER) == [NUMBER]
+
+
+def test_a_failed_request_for_a_lease_does_not_delay_the_next_one() -> None:
+    client = Sandbox().client()
+    Counter(client, "other").add()  # creates the client's receipt
+    client.failures = [CallTimeout("late")]
+    assert Counter(client, "stock", period=30).add(timeout=0.3) == 1
+
+
+def test_late_copies_of_all_requests_of_an_addition_are_not_applied() -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    Counter(client, "stock").add()
+    run_blocking(client.sleep(until=client.now() + 60))  # the receipt is deleted
+    for request in client.requests:
+        sandbox.server.txn(request)
+    assert Counter(client, "stock").get() == 1

@@ -210,3 +210,30 @@ def test_a_reset_is_noticed_by_others(sandbox: Sandbox, wall: Wall) -> None:
 def test_invalid_arguments(sandbox: Sandbox, rate: float, per: float, n: int) -> None:
     with pytest.raises(UsageError):
         RateLimit(sandbox.client(), "mails", rate, per=per).acquire(n)
+
+
+def test_a_clock_that_is_ahead_causes_one_warning(
+    sandbox: Sandbox, wall: Wall, caplog: pytest.LogCaptureFixture
+) -> None:
+    fast, right = RateLimit(sandbox.client(), "mails", 100), RateLimit(sandbox.client(), "mails", 100)
+    for lead, warnings in ((0.9, 0), (2.0, 1), (3.0, 1)):
+        wall.wrong = lead
+        fast.acquire()
+        wall.wrong = 0.0
+        right.acquire()
+        right.acquire()
+        assert caplog.text.count("ahead of the local clock") == warnings
+
+
+def test_two_limits_cannot_share_a_name(sandbox: Sandbox, wall: Wall) -> None:
+    client = sandbox.client()
+    second, minute, hour = (RateLimit(client, "mails", 20, per=per) for per in ("1s", "1m", "1h"))
+    assert all(limit.try_acquire() for limit in (second, minute, hour))
+    sandbox.clock.advance(59)
+    for refused in (second.try_acquire, minute.acquire):
+        with pytest.raises(UsageError, match="give each limit its own name"):
+            refused()
+    assert hour.try_acquire()
+    assert RateLimit(client, "other", 20).try_acquire()
+    sandbox.clock.advance(2)
+    assert second.try_acquire()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import queue
+import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -21,7 +23,7 @@ from coord._client.settings import Settings
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._wire import methods
-from coord.errors import CallTimeout, ClosedError, LocalServerError, Unavailable
+from coord.errors import CallTimeout, CoordError, LocalServerError, RequestError, Unavailable
 
 
 def _bug() -> None:
@@ -36,9 +38,42 @@ def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.Monke
     backend._start_keeper()
     assert backend._keeper.join(20)
     assert reported == [ZeroDivisionError]
-    with pytest.raises(ClosedError):
+    with pytest.raises(RequestError) as caught:
         run_blocking(backend.session(10, deadline=backend.now() + 1))
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
     backend.close()
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    return error if error.__cause__ is None else _root_cause(error.__cause__)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_holder_and_a_waiter_learn_why_the_keeper_failed() -> None:
+    with coord.connect("memory://") as client, ThreadPoolExecutor(1) as pool:
+        held = client.lock("stock").acquire()
+        waiter = pool.submit(client.lock("stock", timeout=60).acquire)
+        client._backend._keeper._call_in_thread(_bug)
+        assert held.lost.wait(20)
+        for call in (held.check, waiter.result):
+            with pytest.raises(CoordError) as caught:
+                call()
+            assert isinstance(_root_cause(caught.value), ZeroDivisionError)
+
+
+@pytest.mark.parametrize("thread", ["coord-keeper-request", "coord-names"])
+def test_an_unexpected_error_of_a_request_reaches_the_caller(monkeypatch: pytest.MonkeyPatch, thread: str) -> None:
+    def look_up(*_: object, **__: object) -> None:
+        if threading.current_thread().name == thread:
+            _bug()
+        raise socket.gaierror(socket.EAI_NONAME, "not a number")
+
+    with coord.connect("http://localhost:1") as client:
+        monkeypatch.setattr(socket, "getaddrinfo", look_up)
+        with pytest.raises(RequestError) as caught:
+            client.lock("stock", timeout=20).acquire()
+    assert type(caught.value) is RequestError
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
 def test_starting_the_server_does_not_block_the_keeper() -> None:

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.jobs.once import Once
 from coord.recipes._blocking.jobs.unique import Unique
 from tests.support.direct_backend import DirectBackend, Sandbox
@@ -76,4 +78,16 @@ def test_a_lease_that_a_suspended_server_extends_proves_nothing(recipe: Recipe) 
         sandbox.server.renew(lease)
 
     caller.while_waiting.append(suspend)
+    assert runs(recipe, caller)
+
+
+@pytest.mark.parametrize("same_client", [True, False])
+def test_the_key_of_a_rejected_caller_is_no_reason_to_skip(recipe: Recipe, same_client: bool) -> None:
+    sandbox = Sandbox()
+    caller = sandbox.client()
+    lease = run_blocking((caller if same_client else sandbox.client()).session(10, deadline=None)).lease
+    keys = [b"coord/%s/sync/line/%x-ff" % (family, lease) for family in (b"unique", b"once")]
+    sandbox.server.txn(Txn(then=tuple(Put(key, lease=lease) for key in keys)))
+    caller.while_waiting += [partial(sandbox.clock.advance, 0.2)] * 40  # the lease is renewed in the meantime
+    caller.while_waiting.append(lambda: sandbox.server.txn(Txn(then=tuple(map(Delete, keys)))))
     assert runs(recipe, caller)

@@ -26,7 +26,7 @@ from tests.support.waiting import in_thread
 KINDS: dict[str, Callable[..., Any]] = {
     "lock": lambda client, **options: client.lock("stock", **options),
     "rlock": lambda client, **options: client.rlock("stock", **options),
-    "semaphore": lambda client, **options: client.semaphore("stock", **options),
+    "semaphore": lambda client, **options: client.semaphore("stock", 1, **options),
     "read lock": lambda client, **options: client.rwlock("stock", **options).read(),
     "write lock": lambda client, **options: client.rwlock("stock", **options).write(),
     "locks": lambda client, **options: client.locks("stock", "till", **options),

@@ -52,6 +52,22 @@ def test_a_lock_that_nobody_adopts_expires() -> None:
     assert not Lock(other, "stock").locked()
 
 
+def test_a_lock_cannot_be_detached_once_its_holding_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The keeper may already be deleting the key, so the token would promise a lock that is about to be free."""
+    client = Sandbox().client()
+    held = Lock(client, "stock", max_hold=3).acquire()
+    hand_over = client.hand_over
+
+    def after_a_pause(ticket: object, value: bytes) -> bool:
+        client.sandbox.clock.advance(3)
+        return hand_over(ticket, value)
+
+    monkeypatch.setattr(client, "hand_over", after_a_pause)
+    with pytest.raises(LockLost, match="overdue"):
+        held.detach(ttl=60)
+    assert client.sandbox.server.keys(b"") == []
+
+
 @pytest.mark.parametrize("applied", [True, False])
 def test_a_lost_response_is_recovered(applied: bool) -> None:
     client = Sandbox().client()
