@@ -82,7 +82,7 @@ def get(options: Options, prefix: str, field: str | None) -> None:
 @_prefix_argument
 @click.argument("fields", nargs=-1, help="FIELD=VALUE.")
 @click.option("--unset", multiple=True, help="Field to delete. Can be repeated.")
-@click.option("--wait", is_flag=True, help="Wait until all running processes have the change; exit status 1 otherwise.")
+@click.option("--wait", is_flag=True, help="Wait until the running processes have confirmed the change.")
 @click.option("--wait-timeout", type=DURATION, default=30, help="How long --wait waits.")
 @_force_option
 @_keep_option
@@ -99,15 +99,23 @@ def change(
     keep: int,
     author: str | None,
 ) -> None:
-    """Change one or more fields atomically."""
+    """Change one or more fields atomically.
+
+    --wait waits for the processes that coord config status lists when the change is made. A process has applied the
+    change when its config.current has the new values; its on_change callback may still be running, or may have failed.
+
+    Exit status 1 with --wait: no process is listed, a process rejects the change, or a listed process disappears or
+    does not confirm in time. The change is stored nevertheless.
+    """
     texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
     if not texts:
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
     with _config(options, prefix, keep, author) as config:
         _check(config, texts, force=force)
+        listed = config_status.read_reports(config) if wait else {}
         result = config.update_stored(texts, timeout=options.timeout)
         _report(options, result)
-        if wait and not config_status.wait_until_applied(config, result.revision, wait_timeout):
+        if wait and not config_status.wait_until_applied(config, result.revision, listed, wait_timeout):
             sys.exit(1)
 
 

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Final
 
 import coord
+from coord._core.coroutines import run_blocking
+from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox
 from coord.cli import output
+from coord.errors import CoordError
 from coord.recipes.config.checks import describe_processes
-from coord.recipes.config.reports import ConfigStatus, ProcessStatus
+from coord.recipes.config.reports import ConfigStatus, ProcessStatus, read_reports_by_key
 
 POLL_SECONDS: Final = 0.25
+
+Reports = Mapping[bytes, ProcessStatus]
+"""Reports by key, because several processes can have the same name."""
 
 
 def show(status: ConfigStatus, *, as_json: bool) -> None:
@@ -34,32 +40,79 @@ def _detail(process: ProcessStatus) -> str:
     return f"keeps lost fields: {', '.join(process.kept)}" if process.kept else ""
 
 
-def wait_until_applied(config: coord.Config, revision: int, timeout: float) -> bool:
-    """Wait until every process has applied or rejected a revision. Print the outcome; return whether all have it."""
+def read_reports(config: coord.Config) -> Reports:
+    """Read the reports of the running processes."""
+    return run_blocking(read_reports_by_key(config._retrier(DEFAULT), config._keys.prefix))
+
+
+class Confirmations:
+    """The responses of the processes to one change.
+
+    Args:
+        revision: The revision of the change.
+        listed: The processes that must confirm it. Any other process counts only if it rejects the change.
+    """
+
+    def __init__(self, revision: int, listed: Reports) -> None:
+        self._revision = revision
+        self.reports = dict(listed)
+        self._states = dict.fromkeys(listed, "pending")
+
+    def update(self, reports: Reports) -> None:
+        """Record the current reports. A process that has responded may exit afterwards."""
+        for key, report in reports.items():
+            state = report.state(self._revision)
+            if self._states.get(key) in ("pending", "gone") or (key not in self._states and state == "rejected"):
+                self.reports[key], self._states[key] = report, state
+        for key in self._states.keys() - reports.keys():
+            if self._states[key] == "pending":
+                self._states[key] = "gone"
+
+    def having(self, state: str) -> list[ProcessStatus]:
+        """Return the processes that are "applied", "rejected", "pending" or "gone"."""
+        return [each for key, each in self.reports.items() if self._states[key] == state]
+
+    def problems(self) -> Iterator[str]:
+        """Yield the reasons why the change is not confirmed."""
+        if not self.reports:
+            yield "no running process reports on this configuration"
+        rejecting = self.having("rejected")
+        for error in sorted({each.error for each in rejecting}):
+            yield f"rejected by {describe_processes([each.name for each in rejecting if each.error == error])}: {error}"
+        for state, text in (("gone", "disappeared without confirming:"), ("pending", "timed out waiting for")):
+            if names := [each.name for each in self.having(state)]:
+                yield f"{text} {describe_processes(names)}"
+
+
+def wait_until_applied(config: coord.Config, revision: int, before: Reports, timeout: float) -> bool:
+    """Wait for the processes that were listed just `before` or after a change. Return whether all have applied it."""
+    try:
+        confirmations = Confirmations(revision, {**before, **read_reports(config)})
+        _poll(confirmations, config, timeout)
+    except CoordError as error:
+        problems = [f"the reports cannot be read: {output.error_message(error)}"]
+    else:
+        problems = list(confirmations.problems())
+        if total := len(confirmations.reports):
+            applied = len(confirmations.having("applied"))
+            output.problem(f"coord config: applied by {applied} of {total} running processes")
+    if problems:
+        for line in (*problems, f"the change was stored nevertheless, as revision {revision}"):
+            output.problem(f"coord config: {line}")
+    return not problems
+
+
+def _poll(confirmations: Confirmations, config: coord.Config, timeout: float) -> None:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress
 
     deadline = time.monotonic() + timeout
-    columns = (f"applying revision {revision}", BarColumn(), MofNCompleteColumn())
+    columns = ("applying the change", BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as progress:
         task = progress.add_task("", total=None)
         while True:
-            processes = config.status().processes
-            states = [each.state(revision) for each in processes]
-            progress.update(task, total=len(states), completed=states.count("applied"))
-            if "pending" not in states or time.monotonic() >= deadline:
-                break
+            confirmations.update(read_reports(config))
+            progress.update(task, total=len(confirmations.reports), completed=len(confirmations.having("applied")))
+            if not confirmations.having("pending") or time.monotonic() >= deadline:
+                return
             Mailbox().wait(POLL_SECONDS)
-    for line in _outcome(processes, revision):
-        output.problem(f"coord config: {line}")
-    return states.count("applied") == len(states)
-
-
-def _outcome(processes: Sequence[ProcessStatus], revision: int) -> Iterator[str]:
-    rejecting = [each for each in processes if each.state(revision) == "rejected"]
-    pending = [each.name for each in processes if each.state(revision) == "pending"]
-    yield f"applied by {len(processes) - len(rejecting) - len(pending)} of {len(processes)} running processes"
-    for error in sorted({each.error for each in rejecting}):
-        yield f"rejected by {describe_processes([each.name for each in rejecting if each.error == error])}: {error}"
-    if pending:
-        yield f"timed out waiting for {describe_processes(pending)}"

@@ -13,7 +13,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from hashlib import blake2b
 from typing import Any, Final, Literal
@@ -102,7 +102,18 @@ def _schema_key(prefix: bytes, digest: str) -> bytes:
 
 async def read_reports(retrier: Retrier, prefix: bytes) -> tuple[ProcessStatus, ...]:
     """Read the reports on one configuration."""
-    return _parse_reports((await retrier.read(Get(*all_of(_reports_of(prefix))))).items)
+    return tuple(sorted((await read_reports_by_key(retrier, prefix)).values(), key=lambda report: report.name))
+
+
+async def read_reports_by_key(retrier: Retrier, prefix: bytes) -> dict[bytes, ProcessStatus]:
+    """Like `read_reports`, but with the keys, which identify the processes."""
+    found = await retrier.read(Get(*all_of(_reports_of(prefix))))
+    reports = {item.key: report for item in found.items if (report := parse_report(item))}
+    for key, report in reports.items():
+        # After a data loss, a process restores its report before it updates it. Those revisions confirm nothing.
+        if max(report.revision, report.rejected) > found.header.revision:
+            reports[key] = replace(report, revision=0, rejected=0)
+    return reports
 
 
 async def read_all_reports(retrier: Retrier) -> dict[str, tuple[ProcessStatus, ...]]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
+from types import SimpleNamespace
 
 import pydantic
 import pytest
 
 import coord
 from coord.cli.main import main
+from coord.recipes.config.reports import ProcessStatus, _reports_of
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -165,3 +168,34 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
     client.put(report.key, report.value)
     code, _, reported = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
     assert (code, "timed out waiting for" in reported, "no schema is published" in reported) == (1, True, True)
+
+
+@pytest.mark.parametrize(
+    ("polls", "problem"),
+    [
+        ([{}], "no running process reports"),
+        ([{"a": "pending", "b": "pending"}, {"a": "applied", "c": "applied"}], "disappeared without confirming: web"),
+        ([{"a": "pending"}, {"a": "pending", "b": "rejected"}, {"a": "applied"}], "rejected by web: too high"),
+        ([{"a": "of a lost history"}], "timed out waiting for web"),
+        ([{"a": "pending", "b": "pending"}, {"a": "applied", "b": "pending"}, {"b": "applied", "c": "pending"}], ""),
+    ],
+    ids=["none", "replaced", "rejected later", "data loss", "confirmed and exited"],
+)
+def test_wait_needs_evidence(
+    run: Run, client: coord.Client, monkeypatch: pytest.MonkeyPatch, polls: list[dict[str, str]], problem: str
+) -> None:
+    """Each poll finds the next set of reports. All processes have the same name."""
+    remaining, reports = iter(polls), _reports_of(b"/app/")
+
+    def publish(*_: object) -> None:
+        now = client.delete(reports, prefix=True).header.revision
+        for key, state in next(remaining).items():
+            revision = {"applied": now, "of a lost history": now + 10**9}.get(state, 0)
+            status = ProcessStatus("web", revision, now if state == "rejected" else 0, "too high", (), "")
+            client.put(reports + key.encode(), json.dumps(asdict(status)))
+
+    publish()
+    monkeypatch.setattr("coord.cli.config_status.Mailbox", lambda: SimpleNamespace(wait=publish))
+    code, _, reported = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
+    assert (code, problem in reported, "stored nevertheless" in reported) == (bool(problem), True, bool(problem))
+    assert client.config("/app/").stored().texts == {"workers": "5"}
