@@ -100,6 +100,10 @@ class HealthChecker:
         self._lock = threading.Lock()
         self._stopped = False
 
+    def start_healthy(self) -> None:
+        """Count as healthy until the first check has finished. Its result then decides, even if it is a failure."""
+        self.healthy, self._failures = True, self._check.failures - 1
+
     async def run(self, backend: Backend) -> None:
         """Run checks until the task is stopped or the registration is garbage-collected.
 

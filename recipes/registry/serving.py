@@ -17,7 +17,7 @@ from contextlib import closing
 from math import inf
 from typing import Any, Final, Self, TypeVar, Unpack
 
-from coord._core.backend import Backend
+from coord._core.backend import Backend, Declared
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -53,6 +53,9 @@ MAX_PORT_CHECK_SECONDS: Final = 5.0
 HANDOVER_SECONDS: Final = 0.5
 """Timeout of each request that hands the registration over to the next worker."""
 
+SUCCESSOR_SECONDS: Final = 5.0
+"""How long a leaving worker waits for the next one, which may have to connect and log in first."""
+
 
 class AsyncServing(Checked):
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
@@ -68,6 +71,9 @@ class AsyncServing(Checked):
     A process that listens on several ports, such as one for metrics, must name one: with ``":8000"``, it is registered
     once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
+
+    Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
+    instance keeps its state until that check has finished.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -177,18 +183,22 @@ class AsyncServing(Checked):
 
     async def _register(self, backend: Backend, address: str) -> None:
         with closing(AddressLock(self._service, address)) as claim:
+            # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
+            takes_over = not claim.take() or self._master.listening
             await run_async(_eventually(backend, claim.take))
             async_served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
             registration = AsyncRegistration(self._client, self._service, address, **options)
             registration._shared = True
+            if takes_over:
+                await registration._inherit_health(backend)
             async with registration:
                 try:
                     await self._watch_ports(backend)
                 except UsageError:
                     raise  # the address may be wrong, so it must not outlive this worker
                 except BaseException:
-                    await self._hand_over(claim, registration.instance.key)
+                    await self._hand_over(claim, registration._declared)
                     raise
 
     async def _watch_ports(self, backend: Backend) -> None:
@@ -199,18 +209,23 @@ class AsyncServing(Checked):
             await async_in_thread(async_served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    async def _hand_over(self, claim: AddressLock, key: bytes) -> None:
+    async def _hand_over(self, claim: AddressLock, declared: Declared | None) -> None:
         """Let another worker replace the registration without a gap."""
+        if declared is None:
+            return  # an unhealthy instance is not stored in some layouts
         backend = self._client._backend
         try:
             own = None
             if self._master.listening:
-                own = (await run_async(backend.range(Get(key), deadline=backend.now() + HANDOVER_SECONDS))).first
+                deadline = backend.now() + HANDOVER_SECONDS
+                own = (await run_async(backend.range(Get(declared.key), deadline=deadline))).first
             claim.close()
             await self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
                 await self._leave_behind(backend, own)
+            else:
+                await run_async(_wait_for_successor(backend, claim, declared))
         except CoordError as error:
             logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
 
@@ -227,6 +242,17 @@ class AsyncServing(Checked):
     async def _pause(self, length: float) -> None:
         backend = self._client._backend
         await run_async(backend.sleep(until=backend.now() + length))
+
+
+async def _wait_for_successor(backend: Backend, claim: AddressLock, declared: Declared) -> None:
+    """Wait while another worker has the claim but has not replaced the registration yet."""
+    deadline = backend.now() + SUCCESSOR_SECONDS
+    while backend.now() < deadline and not claim.take():
+        stored = (await backend.range(Get(declared.key), deadline=deadline)).first
+        if stored is None or stored.lease != await declared.settled(deadline=deadline):
+            return
+        await backend.sleep(until=backend.now() + POLL_SECONDS)
+    claim.close()
 
 
 async def _eventually(backend: Backend, look: Callable[[], T | None]) -> T:

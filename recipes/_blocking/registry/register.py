@@ -9,14 +9,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Unpack
 
+from coord._core.backend import Backend
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
+from coord.ops import Get
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.names import CallName, check_text
+from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes.registry.health import HealthChecker, make_check
 from coord.recipes.registry.instance import (
@@ -26,6 +29,7 @@ from coord.recipes.registry.instance import (
     Instance,
     check_instance,
     new_instance,
+    parse_instance,
     service_prefix,
 )
 from coord.recipes.registry.layouts import Layout
@@ -145,6 +149,18 @@ class Registration(Ephemeral[Instance]):
         finally:
             if self._check_task is not None:
                 self._check_task.stop(timeout=0)
+
+    def _inherit_health(self, backend: Backend) -> None:
+        """Before opening, adopt the state that another worker has stored, so that the first check causes no gap."""
+        if self._checker is None:
+            return
+        self._warning.detach()  # the worker may be stopped during the read
+        own = self._value
+        item = (run_blocking(Retrier(backend, None).read(Get(own.key)))).first
+        stored = item and parse_instance(item, own.service, own.layout)
+        if stored and stored.state == UP:
+            self._checker.start_healthy()
+            self._value = replace(own, state=UP)
 
     def _start(self, *, scoped: bool) -> None:
         super()._start(scoped=scoped)

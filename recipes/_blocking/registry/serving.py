@@ -7,7 +7,7 @@ from contextlib import closing
 from math import inf
 from typing import Any, Self, Unpack
 
-from coord._core.backend import Backend
+from coord._core.backend import Backend, Declared
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -31,7 +31,14 @@ from coord.recipes.registry.listening import (
     served_address,
 )
 from coord.recipes.registry.register import RegisterOptions
-from coord.recipes.registry.serving import HANDOVER_SECONDS, MAX_PORT_CHECK_SECONDS, POLL_SECONDS, _eventually, logger
+from coord.recipes.registry.serving import (
+    HANDOVER_SECONDS,
+    MAX_PORT_CHECK_SECONDS,
+    POLL_SECONDS,
+    _eventually,
+    _wait_for_successor,
+    logger,
+)
 
 
 class Serving(Checked):
@@ -48,6 +55,9 @@ class Serving(Checked):
     A process that listens on several ports, such as one for metrics, must name one: with ``":8000"``, it is registered
     once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
+
+    Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
+    instance keeps its state until that check has finished.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -157,18 +167,22 @@ class Serving(Checked):
 
     def _register(self, backend: Backend, address: str) -> None:
         with closing(AddressLock(self._service, address)) as claim:
+            # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
+            takes_over = not claim.take() or self._master.listening
             run_blocking(_eventually(backend, claim.take))
             served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True
+            if takes_over:
+                registration._inherit_health(backend)
             with registration:
                 try:
                     self._watch_ports(backend)
                 except UsageError:
                     raise  # the address may be wrong, so it must not outlive this worker
                 except BaseException:
-                    self._hand_over(claim, registration.instance.key)
+                    self._hand_over(claim, registration._declared)
                     raise
 
     def _watch_ports(self, backend: Backend) -> None:
@@ -179,18 +193,23 @@ class Serving(Checked):
             in_thread(served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    def _hand_over(self, claim: AddressLock, key: bytes) -> None:
+    def _hand_over(self, claim: AddressLock, declared: Declared | None) -> None:
         """Let another worker replace the registration without a gap."""
+        if declared is None:
+            return  # an unhealthy instance is not stored in some layouts
         backend = self._client._backend
         try:
             own = None
             if self._master.listening:
-                own = (run_blocking(backend.range(Get(key), deadline=backend.now() + HANDOVER_SECONDS))).first
+                deadline = backend.now() + HANDOVER_SECONDS
+                own = (run_blocking(backend.range(Get(declared.key), deadline=deadline))).first
             claim.close()
             self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
                 self._leave_behind(backend, own)
+            else:
+                run_blocking(_wait_for_successor(backend, claim, declared))
         except CoordError as error:
             logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
 

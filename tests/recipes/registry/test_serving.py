@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import queue
 import signal
 import socket
 import threading
@@ -10,8 +11,11 @@ import threading
 import pytest
 
 import coord
+from coord._core.coroutines import run_blocking
 from coord._system import listening as system
+from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry import listening
+from coord.recipes.registry.instance import parse_instance
 from tests.support.waiting import until
 
 
@@ -124,3 +128,56 @@ def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_cl
             serving.close()
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+class Check:
+    """A health check that returns the results that the test gives it."""
+
+    def __init__(self) -> None:
+        self.results: queue.Queue[bool] = queue.Queue()
+        self.called = threading.Event()
+
+    def __call__(self) -> bool:
+        self.called.set()
+        return self.results.get(timeout=60)
+
+
+@pytest.mark.parametrize("layout", ["coord", "go"])
+def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port, monkeypatch, layout):
+    async def inherit_slowly(self, backend):
+        await backend.sleep(until=backend.now() + 0.5)  # as if it had to connect and log in
+
+    inherit, first, second = Registration._inherit_health, Check(), Check()
+    monkeypatch.setattr(
+        Registration, "_inherit_health", lambda *args: (run_blocking(inherit_slowly(*args)), inherit(*args))
+    )
+    options = {"drain": 0, "layout": layout, "check_every": 60, "check_timeout": 60}
+    with (
+        coord.connect("memory://") as one,
+        coord.connect(one.endpoints[0]) as other,
+        one.discover("orders", layout=layout) as view,
+        one.serving("orders", "127.0.0.1:80", check=first, **options) as old,
+    ):
+        first.results.put(True)
+        registered = view.pick(timeout=20)
+        with other.serving("orders", "127.0.0.1:80", check=second, **options):
+            assert not second.called.wait(0.3)
+            old.close()
+            until(second.called.is_set, "the second worker checks")
+            stored = one.get(registered.key)
+            assert stored.create_revision == registered.revision, "it was deleted in between"
+            assert parse_instance(stored, "orders", layout).available
+            second.results.put(False)
+            until(lambda: not any(each.available for each in view.instances), "one failure is enough")
+
+
+def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
+    check = Check()
+    with (
+        coord.connect("memory://") as crashed,
+        coord.connect(crashed.endpoints[0]) as client,
+        crashed.register("orders", "127.0.0.1:80", id="1"),
+        client.serving("orders", "127.0.0.1:80", id="1", drain=0, check=check, check_every=60, check_timeout=60),
+    ):
+        until(lambda: not client.instances("orders")[0].available, "it waits for its first check")
+        check.results.put(True)
