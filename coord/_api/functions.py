@@ -738,6 +738,9 @@ def serving(
     once it listens on that port. Otherwise an error is logged and the server is not registered, or is deregistered when
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
+    Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
+    instance keeps its state until that check has finished.
+
     Open this object in the main thread, after the server has installed its signal handlers.
 
     Args:

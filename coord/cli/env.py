@@ -6,7 +6,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -15,11 +15,9 @@ from coord._system import commands
 from coord.cli import processes
 from coord.cli.options import Options
 from coord.cli.parsing import Command
-from coord.errors import CoordError
-from coord.recipes.config.keys import KeyRanges
 
 if TYPE_CHECKING:
-    from coord.recipes._blocking.cache import KeyCache
+    from coord import Client, Config
 
 
 @click.command(cls=Command, example="coord env /app/ -- printenv LEVEL")
@@ -35,47 +33,40 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
 
     The command replaces the coord process: it receives all signals, and its exit status is returned. With --restart,
     coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
-    restarts it.
+    restarts it. If the server loses its data, the command keeps its variables.
     """
-    keys = KeyRanges(prefix)
-    with options.connect() as client, client.cache(keys.prefix, prefix=True) as cache:
+    with options.connect() as client, follow_config(client, prefix) as config:
         if restart:
-            sys.exit(_run(command, prefix, cache))
-        os.environ.update(_variables(prefix, cache))
+            sys.exit(_run(command, config))
+        os.environ.update(_variables(config))
     sys.exit(commands.replace_process(list(command)))
 
 
-def fields(prefix: str, cache: KeyCache) -> dict[str, str]:
-    """Return the raw values of a configuration by path.
-
-    Args:
-        prefix: Prefix of the configuration.
-        cache: A cache of its keys.
-
-    Raises:
-        CoordError: If the cache has stopped updating.
-    """
-    return KeyRanges(prefix).field_texts(cache.snapshot.values())
+def follow_config(client: Client, prefix: str) -> Config:
+    """Return an unopened configuration for a command that passes its values on to another program."""
+    return client.config(prefix, report=False)  # a report would confirm a change before that program has it
 
 
-def _variables(prefix: str, cache: KeyCache) -> dict[str, str]:
+def fields(config: Config) -> Mapping[str, str]:
+    """Return the raw values behind `Config.current`, by path."""
+    return config._state().texts
+
+
+def _variables(config: Config) -> dict[str, str]:
     return {
         re.sub("[^A-Za-z0-9]", "_", path).upper(): text
-        for path, text in fields(prefix, cache).items()
+        for path, text in fields(config).items()
         if "\0" not in text  # the kernel rejects it
     }
 
 
-def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
+def _run(command: Sequence[str], config: Config) -> int:
     """Run the command, restarting it when the variables change, and return its exit code."""
-    variables, changed, signals = _variables(prefix, cache), False, processes.Signals()
+    variables, changed, signals = _variables(config), False, processes.Signals()
 
     def signal_to_send() -> signal.Signals | None:
         nonlocal changed
-        try:
-            if changed or signals.stopping or _variables(prefix, cache) == variables:
-                return None
-        except CoordError:  # read permission may have been revoked; keep the command running anyway
+        if changed or signals.stopping or _variables(config) == variables:
             return None
         changed = True
         return signal.SIGTERM
@@ -83,7 +74,6 @@ def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
     with processes.handle_signals(commands.FORWARDED, signals):
         while True:
             code = processes.run(command, environment=variables, signal_to_send=signal_to_send, signals=signals)
-            variables = _variables(prefix, cache)
             if signals.stopping or not changed:
                 return code
-            changed = False
+            variables, changed = _variables(config), False

@@ -19,17 +19,15 @@ from coord._core.waiting import Mailbox
 from coord._system import commands, files
 from coord._system.processes import HANGUP
 from coord.cli import output, processes
-from coord.cli.env import fields
+from coord.cli.env import fields, follow_config
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Command
 from coord.errors import CoordError, UsageError
-from coord.recipes.config.keys import KeyRanges
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
     from coord import Client
-    from coord.recipes._blocking.cache import KeyCache
     from coord.recipes.registry.instance import Instance
 
 RETRY_SECONDS = 10.0
@@ -59,7 +57,8 @@ def render(
 
     If a service loses all its instances while coord is running, the files keep its last known ones. If it has none at
     startup, which includes every run with --once, instances() is empty and the files are replaced with ones that list
-    no instances, unless the check rejects them.
+    no instances, unless the check rejects them. Likewise, a configuration that the server loses keeps its values only
+    until coord exits.
     """
     if check is not None and "{}" not in check:
         raise click.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
@@ -152,8 +151,7 @@ class Store:
         Raises:
             CoordError: If they cannot be read.
         """
-        cache: KeyCache = self._follow(prefix, lambda: self._client.cache(KeyRanges(prefix).prefix, prefix=True))
-        return fields(prefix, cache)
+        return fields(self._follow(prefix, lambda: follow_config(self._client, prefix)))
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:
         """Return the view with this name. It is opened on first use and closed with the client."""

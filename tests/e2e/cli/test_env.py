@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import coord
+from tests.conftest import make_server
 from tests.e2e.support.actors import coord as command
 from tests.support.servers import ServerProcess
 
@@ -50,6 +51,27 @@ def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix:
         assert "ended" in actor.text
         actor.signal(signal.SIGTERM)
         assert actor.end() == 3, actor.text
+
+
+def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
+    with make_server("bundled").start() as server:
+        with coord.connect(server.endpoint, timeout=20) as client:
+            client.put("/app/db/url", "db1")
+        words = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
+        with command(*words, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as actor:
+            actor.wait_for("[db1] []")
+            server.kill()
+            server.lose_data()
+            server.start()
+            actor.wait_for("has lost the configuration")
+            with coord.connect(server.endpoint, timeout=20) as client:
+                client.put("/app/level", "info")
+                actor.wait_for("[db1] [info]")
+                client.put("/app/db/url", "db2")
+                actor.wait_for("[db2] [info]")
+                assert actor.text.count("started") == 3
+                client.delete("/app/", prefix=True)
+                actor.wait_for("[] []")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda each: each.name)

@@ -22,6 +22,8 @@ from typing import NamedTuple, Self
 
 import pytest
 
+import coord
+from tests.e2e.integrations.web import gunicorn, write
 from tests.e2e.support.actors import Actor
 from tests.support.servers import ROOT, Port, ServerProcess
 from tests.support.waiting import until
@@ -115,7 +117,7 @@ def in_folder(folder: Path, *words: str) -> Actor:
 class Proxy:
     """A proxy in front of the instances, and the `coord render` that configures it."""
 
-    def __init__(self, name: str, endpoint: str, folder: Path) -> None:
+    def __init__(self, name: str, endpoint: str, folder: Path, changes: dict[str, str] | None = None) -> None:
         if shutil.which(name.lower(), path=FOLDERS) is None:
             problem = f"no {name} here: apt-get install nginx-light haproxy"
             pytest.fail(problem) if os.environ.get("CI") == "true" else pytest.skip(problem)
@@ -125,7 +127,7 @@ class Proxy:
             port = Port()
             stack.callback(port.close)
             self.port = port.number
-            (folder / f"{name}.j2").write_text(self._template(kind.changes), encoding="utf-8")
+            (folder / f"{name}.j2").write_text(self._template(kind.changes | (changes or {})), encoding="utf-8")
             check = f"{kind.check} && sha256sum < {{}} >> {name}.checked"
             render = (sys.executable, "-m", "coord.cli.main", "--endpoints", endpoint, "render")
             words = (*render, f"{name}.j2", f"{name}.conf", "--check", check)
@@ -271,6 +273,84 @@ def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) 
                 until(lambda: new.port and proxy.lists(new), "the new instance is added")
                 assert proxy.lists(first)
                 assert proxy.lists(second)
+
+
+APPLICATION = """
+import os
+
+def application(request, respond):
+    respond("200 OK", [])
+    return [f"{request['SERVER_PORT']} {os.getpid()} {request.get('HTTP_X_LEVEL')}".encode()]
+"""
+REGISTRATION = """
+import time
+import coord
+
+def post_worker_init(worker):
+    coord.connect({endpoint!r}, timeout=20).serving(
+        "orders", check=lambda: time.sleep(0.5), metadata={{"worker": str(worker.pid)}}
+    ).open()
+"""
+
+
+@pytest.mark.slow
+def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, endpoint: str, tmp_path: Path) -> None:
+    """A service is reloaded, another is drained and stopped, and the coord server restarts and loses its data."""
+
+    def recent() -> list[list[str]]:
+        """Wait for 30 more responses, and return their port, worker and level."""
+        before = len(visitor.answers)
+        until(lambda: len(visitor.answers) >= before + 30, "requests are answered")
+        return [each.split() for each in visitor.answers[-30:]]
+
+    def workers() -> dict[str, str]:
+        with coord.connect(endpoint, timeout=20) as client:
+            return {each.address: each.metadata["worker"] for each in client.instances("orders") if each.available}
+
+    def set_config(**texts: str) -> None:
+        with coord.connect(endpoint, timeout=20) as client:
+            client.config("/proxy/").update_stored(texts)
+
+    write(tmp_path, {"orders.py": APPLICATION, "gunicorn.conf.py": REGISTRATION.format(endpoint=endpoint)})
+    set_config(level="a")
+    header = "proxy_set_header X-Level {{ config('/proxy/').level | default('lost') }}{{ config('/proxy/') | length }};"
+    with ExitStack() as stack:
+        (kept, port), (stopped, other_port) = (stack.enter_context(gunicorn(tmp_path, "orders")) for _ in range(2))
+        address = f"127.0.0.1:{port}"
+        until(lambda: len(workers()) == 2, "both services are healthy")
+        proxy = stack.enter_context(Proxy("nginx", endpoint, tmp_path, {"proxy_pass": f"{header} proxy_pass"}))
+        visitor = stack.enter_context(Visitor(proxy))
+        until(lambda: len({each[0] for each in recent()}) == 2, "both services get requests")
+
+        old_worker = workers()[address]
+        kept.signal(signal.SIGHUP)
+        until(lambda: workers()[address] != old_worker, "a new worker has taken over")  # KeyError in a gap
+        recent()
+        assert not proxy.hashes("reloaded"), "the service was never unavailable"
+
+        with coord.connect(endpoint, timeout=20) as client:
+            client.drains("orders").add(f"127.0.0.1:{other_port}", reason="maintenance")
+        until(lambda: {each[0] for each in recent()} == {str(port)}, "the drained service gets no requests")
+        stopped.signal(signal.SIGTERM)
+        assert stopped.end() == 0, stopped.text
+
+        server.stop()
+        recent()
+        server.start()
+        set_config(level="b")
+        until(lambda: recent()[0][2:] == ["b1"], "changes arrive after the restart")
+
+        server.kill()
+        server.lose_data()
+        recent()
+        server.start()
+        proxy.render.wait_for("has lost the configuration")
+        until(lambda: address in workers(), "the service has registered again")
+        set_config(other="x")
+        until(lambda: recent()[0][2:] == ["b2"], "changes arrive after the data loss")
+    expected = re.compile(rf"({port}|{other_port}) \d+ (a1|b1|b2)")
+    assert [each for each in visitor.answers if not expected.fullmatch(each)] == []
+    print(f"{len(visitor.answers)} requests, none failed")
 
 
 def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:

@@ -1,0 +1,37 @@
+"""The address that `serving()` registers for a wildcard socket, with the kernel's routing table."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.support.containers import Host
+
+IN_AN_EMPTY_NETWORK = """
+import subprocess
+from coord.recipes.registry.listening import reachable_address
+
+def ip(*commands):
+    for command in commands:
+        subprocess.run(["ip", *command.split()], check=True)
+
+def addresses():
+    return [reachable_address(each, ":80", ["[fd00::1]:2379", "198.18.0.1:2379"]) for each in ("0.0.0.0:80", "[::]:80")]
+
+ip("link set lo up", "link add name eth0 up type bridge")
+assert addresses() == ["127.0.0.1:80", "127.0.0.1:80"], addresses()
+ip("address add 198.18.0.7/24 dev eth0", "address add fd00::7/64 dev eth0 nodad")
+assert addresses() == ["198.18.0.7:80", "[fd00::7]:80"], addresses()
+ip("route add ::/0 dev eth0")
+assert addresses() == ["198.18.0.7:80", "[fd00::7]:80"], addresses()
+ip("address add 198.19.0.7/24 dev eth0", "route add default via 198.19.0.1")
+assert addresses() == ["198.19.0.7:80", "198.19.0.7:80"], addresses()
+"""
+
+
+@pytest.mark.linux
+def test_it_is_that_of_the_default_route_or_else_of_the_route_to_the_registry(tmp_path: Path) -> None:
+    with Host(tmp_path) as host:
+        assert host.succeeds("unshare", "--net", sys.executable, "-c", IN_AN_EMPTY_NETWORK)
