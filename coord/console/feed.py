@@ -100,7 +100,7 @@ class Feed:
             except* CoordError as group:
                 self.error = group.exceptions[0] if isinstance(group.exceptions[0], CoordError) else None
                 if isinstance(self.error, AuthenticationFailed | PermissionDenied):
-                    self.ranges, self.locks = [], LockIndex(self._client)
+                    self.ranges = []
                 self.started.set()
                 await asyncio.sleep(1)
             if self.total:
