@@ -155,7 +155,8 @@ def test_users_see_only_the_history_that_they_may_read(store):
         ana = log_in("ana")
         assert "hidden-host" in everything(ana)
         root.auth.revoke("ana", "", prefix=True)
-        until(lambda: "may not read" in ana.get("history").text, "the console has noticed")
+        until(lambda: "hidden-host" not in ana.get("locks").text, "the console has noticed")
+        until(lambda: "may not read" in ana.get("history").text, "it serves pages again")
         assert "hidden-host" not in everything(ana)
         assert "web-1" in loaded(ana, "lock?name=ana/lock")
         assert ana.get("queue-job?name=mail&id=1").status_code == 403
