@@ -86,7 +86,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Subscription, Topic
     from coord.recipes.barriers.barrier import AsyncBarrier
@@ -144,7 +143,6 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncIdSequence
     from coord.recipes.stm import AsyncTransaction, Isolation
     from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicMessage
 
@@ -168,7 +166,6 @@ if TYPE_CHECKING:
         "AsyncFencedTxn",
         "AsyncGuard",
         "AsyncGuardEvent",
-        "AsyncIdSequence",
         "AsyncJob",
         "AsyncKeyCache",
         "AsyncLatch",
@@ -252,7 +249,6 @@ if TYPE_CHECKING:
         "HistoryEntry",
         "HistoryEvent",
         "HistoryStart",
-        "IdSequence",
         "Instance",
         "InstanceChange",
         "Inventory",

@@ -33,7 +33,6 @@ RECIPES: Final = {
     "cache": "cache.AsyncKeyCache",
     "stm": "stm.async_stm",
     "counter": "counter.AsyncCounter",
-    "sequence": "sequence.AsyncIdSequence",
     "rate_limit": "rate_limit.AsyncRateLimit",
     # work and messages
     "queue": "queue.queue.AsyncQueue",

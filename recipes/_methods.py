@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncIdSequence
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
@@ -545,15 +544,6 @@ class AsyncRecipes(Checked):
         from coord.recipes.counter import AsyncCounter
 
         return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum, period=period)
-
-    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
-        """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.
-
-        See `coord.aio.sequence`.
-        """
-        from coord.recipes.sequence import AsyncIdSequence
-
-        return AsyncIdSequence(self, name, start=start, block=block)
 
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

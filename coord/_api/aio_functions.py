@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncIdSequence
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
@@ -1102,34 +1101,6 @@ def counter(
     from coord.recipes.counter import AsyncCounter
 
     return AsyncCounter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, period=period)
-
-
-def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
-    """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.
-
-    With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
-    sequence object.
-
-    Provisional: it may change in a minor release.
-
-    Args:
-        name: The name of the sequence.
-        start: The first ID.
-        block: How many IDs to reserve per request. With more than 1, IDs from different objects are not ordered.
-
-    Raises:
-        UsageError: If an argument is invalid.
-
-    Example:
-        >>> import coord
-        >>> async with coord.aio.connect("memory://") as client:
-        ...     orders = client.sequence("orders")
-        ...     (await orders.next(), await orders.next(), list(await orders.take(3)))
-        (1, 2, [3, 4, 5])
-    """
-    from coord.recipes.sequence import AsyncIdSequence
-
-    return AsyncIdSequence(default_or_later(), name, start=start, block=block)
 
 
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> AsyncRateLimit:

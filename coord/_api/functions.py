@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -1096,34 +1095,6 @@ def counter(
     from coord.recipes._blocking.counter import Counter
 
     return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum, period=period)
-
-
-def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
-    """Generates cluster-wide unique IDs: ``client.sequence("orders").next()``.
-
-    With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
-    sequence object.
-
-    Provisional: it may change in a minor release.
-
-    Args:
-        name: The name of the sequence.
-        start: The first ID.
-        block: How many IDs to reserve per request. With more than 1, IDs from different objects are not ordered.
-
-    Raises:
-        UsageError: If an argument is invalid.
-
-    Example:
-        >>> import coord
-        >>> with coord.connect("memory://") as client:
-        ...     orders = client.sequence("orders")
-        ...     (orders.next(), orders.next(), list(orders.take(3)))
-        (1, 2, [3, 4, 5])
-    """
-    from coord.recipes._blocking.sequence import IdSequence
-
-    return IdSequence(default_or_later(), name, start=start, block=block)
 
 
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> RateLimit:

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -539,15 +538,6 @@ class Recipes(Checked):
         from coord.recipes._blocking.counter import Counter
 
         return Counter(self, name, start=start, minimum=minimum, maximum=maximum, period=period)
-
-    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
-        """Generates cluster-wide unique IDs: ``client.sequence("orders").next()``.
-
-        See `coord.sequence`.
-        """
-        from coord.recipes._blocking.sequence import IdSequence
-
-        return IdSequence(self, name, start=start, block=block)
 
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

@@ -17,7 +17,7 @@ PAGES = {
     "jobs": r"recipes\.jobs",
     "services": r"recipes\.(registry|membership|_base\.members)",
     "configuration": r"recipes\.(config|cache)",
-    "data": r"recipes\.(stm|counter|sequence|rate_limit)",
+    "data": r"recipes\.(stm|counter|rate_limit)",
     "queues": r"recipes\.(queue|topic)",
     "barriers": r"recipes\.barriers",
     "client": r"",

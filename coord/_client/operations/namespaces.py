@@ -16,7 +16,7 @@ PAGE: Final = 1000
 RECIPE_KEY: Final = re.compile(
     rb"coord/(?:actions|config|config-schemas|config-status|counters|cyclic-barriers|double-barriers|events|every"
     rb"|latches|migrations|once|parties|partitions|processes|progress|progressed|queues|rate-limits|rwlocks"
-    rb"|semaphores|sequences|services|topics|unique)/"
+    rb"|semaphores|services|topics|unique)/"
 )
 """What follows the namespace in the key of a recipe."""
 

@@ -165,12 +165,6 @@ def counter(client: coord.Client, name: str) -> Use:
     assert client.counter(name).add() == 6
 
 
-def sequence(client: coord.Client, name: str) -> Use:
-    assert client.sequence(name).next() == 1
-    yield
-    assert client.sequence(name).next() == 2
-
-
 def rate_limit(client: coord.Client, name: str) -> Use:
     limit = client.rate_limit(name, 1, per="1h")
     limit.acquire()
@@ -238,7 +232,6 @@ RECIPES: tuple[Recipe, ...] = (
     once,
     every,
     counter,
-    sequence,
     rate_limit,
     queue,
     registry,

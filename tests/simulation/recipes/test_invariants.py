@@ -30,7 +30,6 @@ from tests.simulation.recipes.scenarios import (
     rlock,
     rwlock,
     semaphore,
-    sequence,
     stm,
     topic,
     unique,
@@ -60,7 +59,6 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "rlock": (rlock.build, 500, 750, 25),
     "rwlock": (rwlock.build, 500, 1000, 50),
     "semaphore": (semaphore.build, 500, 1000, 25),
-    "sequence": (sequence.build, 500, 2500, 50),
     "stm": (stm.build, 500, 1500, 25),
     "topic": (topic.build, 500, 2500, 0),
     "unique": (unique.build, 500, 750, 50),
@@ -130,7 +128,6 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         "two of two and one that waits": semaphore.Shape(programs=(1, 2), hold=0.0),
         "two limits": semaphore.Shape(programs=(1, 1), demands=((20, 9), (10, 2)), hold=2.0),
     },
-    sequence.SequenceScenario: {"default": sequence.Shape(calls=4)},
     stm.StmScenario: {"default": stm.Shape(each=1)},
     topic.TopicScenario: {
         "two publish and trim": topic.Shape(publishers=(1, 1), messages=2, readers=(), late=False, keep=1),

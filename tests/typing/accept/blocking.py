@@ -89,7 +89,6 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     assert_type(client.counter("stock", minimum=0).add(), int)
     assert_type(client.counter("stock").compare_and_set(1, 2), bool)
 
-    assert_type(client.sequence("orders", block=100).next(), int)
     assert_type(client.rate_limit("mails", 10, per="1m", burst=3).try_acquire(2), bool)
 
     with client.progress("import", total=3) as share:

@@ -81,7 +81,6 @@ SCENARIOS: Final = (
     "unique",
     "every",
     "counter",
-    "sequence",
     "rate_limit",
     "handover",
 )
