@@ -57,7 +57,6 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "compact": ("maintenance:compact", "Discard the history before a revision."),
         "defrag": ("maintenance:defrag", "Shrink the database files."),
         "move-leader": ("members:move_leader", "Transfer leadership to another member."),
-        "mirror": ("mirror:mirror", "Copy keys to another cluster and keep them in sync."),
     },
     "Compatibility with etcd": {
         "gateway": ("server:gateway", "Forward TCP connections to healthy members."),

@@ -31,12 +31,11 @@ COMMANDS = {" ".join(path[1:]): each for path, each in walk().items() if not isi
 EXAMPLES = {name: each.example for name, each in COMMANDS.items() if isinstance(each, Command)}
 EXAMPLES["coord"] = "\n".join(TOP_LEVEL_EXAMPLES)
 
-NEEDS_PORTS = ("member", "move-leader", "mirror", "gateway", "grpc-proxy", "status", "defrag")
+NEEDS_PORTS = ("member", "move-leader", "gateway", "grpc-proxy", "status", "defrag")
 RUNS_UNTIL_INTERRUPTED = {  # what it prints once it works, and the arguments that keep it off well-known ports
     "watch": ("PUT", ""),
     "elect": ("host-a", ""),
     "ui": ("token=", ""),
-    "mirror": ("following changes", ""),
     "cluster start": ("export COORD_ENDPOINTS", ""),
     "server": ("ready to serve", "--listen-client-urls unix://$PWD/c.sock --advertise-client-urls unix://$PWD/c.sock"),
     "gateway": ("ready", "--listen-addr 127.0.0.1:{port}"),
