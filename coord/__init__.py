@@ -58,7 +58,6 @@ if TYPE_CHECKING:
     from coord._api.functions import rlock as rlock
     from coord._api.functions import rwlock as rwlock
     from coord._api.functions import semaphore as semaphore
-    from coord._api.functions import service as service
     from coord._api.functions import serving as serving
     from coord._api.functions import stm as stm
     from coord._api.functions import synchronized as synchronized

@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.drain import Drains
-    from coord.recipes._blocking.registry.register import Registration, Service
+    from coord.recipes._blocking.registry.register import Registration
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Subscription, Topic
@@ -141,14 +141,13 @@ if TYPE_CHECKING:
     from coord.recipes.registry.drain import AsyncDrains, Drain
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
+    from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
     from coord.recipes.stm import AsyncTransaction, Isolation
     from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicMessage
 
     __all__ = [
         "Access",
-        "Address",
         "Adoption",
         "Alarm",
         "AsyncAdoption",
@@ -194,7 +193,6 @@ if TYPE_CHECKING:
         "AsyncReporter",
         "AsyncScheduledFunction",
         "AsyncSemaphore",
-        "AsyncService",
         "AsyncServing",
         "AsyncShard",
         "AsyncSubscription",
@@ -329,7 +327,6 @@ if TYPE_CHECKING:
         "ScheduledFunction",
         "Semaphore",
         "ServerStatus",
-        "Service",
         "Serving",
         "Session",
         "Shard",

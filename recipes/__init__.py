@@ -21,7 +21,6 @@ RECIPES: Final = {
     "partitioner": "jobs.partitioner.AsyncPartitioner",
     # services
     "register": "registry.register.AsyncRegistration",
-    "service": "registry.register.AsyncService",
     "serving": "registry.serving.AsyncServing",
     "discover": "registry.discover.AsyncView",
     "instances": "registry.discover.async_instances",
@@ -45,5 +44,5 @@ RECIPES: Final = {
     "event": "barriers.event.AsyncEvent",
 }
 
-DECORATORS: Final = {"election", "every", "once", "service", "synchronized", "unique"}
+DECORATORS: Final = {"election", "every", "once", "synchronized", "unique"}
 """Recipes used as decorators at import time. Their functions look up the default client on each use."""

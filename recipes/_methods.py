@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.drain import AsyncDrains
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
+    from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
@@ -366,17 +366,6 @@ class AsyncRecipes(Checked):
             layout=layout,
             timeout=timeout,
         )
-
-    def service(
-        self: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
-    ) -> AsyncService:
-        """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-        See `coord.aio.service`.
-        """
-        from coord.recipes.registry.register import AsyncService
-
-        return AsyncService(self, service, address=address, **options)
 
     def serving(
         self: RecipeClient,

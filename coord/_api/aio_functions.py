@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.drain import AsyncDrains
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
+    from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
@@ -691,37 +691,6 @@ def register(
         layout=layout,
         timeout=timeout,
     )
-
-
-def service(service: str, *, address: Address, **options: Unpack[RegisterOptions]) -> AsyncService:
-    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly.
-
-    Args:
-        service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: The address of the instance, or a function that returns it. The function is called on each
-            registration.
-        options: The other arguments of `register`.
-
-    Raises:
-        UsageError: If the name is empty, or the address is invalid.
-
-    Example:
-        >>> import coord
-        >>> async with coord.aio.connect("memory://") as client:
-        ...
-        ...     @client.service("orders", address="10.0.0.7:8080")
-        ...     async def main():
-        ...         return [each.address for each in await client.instances("orders")]
-        ...     (await main(), await client.instances("orders"))
-        (['10.0.0.7:8080'], ())
-    """
-    from coord.recipes.registry.register import AsyncService
-
-    return AsyncService(default, service, address=address, **options)
 
 
 def serving(

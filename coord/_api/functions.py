@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.drain import Drains
-    from coord.recipes._blocking.registry.register import Registration, Service
+    from coord.recipes._blocking.registry.register import Registration
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, RegisterOptions
+    from coord.recipes.registry.register import RegisterOptions
     from coord.recipes.stm import Isolation, Result
 
 
@@ -687,37 +687,6 @@ def register(
         layout=layout,
         timeout=timeout,
     )
-
-
-def service(service: str, *, address: Address, **options: Unpack[RegisterOptions]) -> Service:
-    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly.
-
-    Args:
-        service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: The address of the instance, or a function that returns it. The function is called on each
-            registration.
-        options: The other arguments of `register`.
-
-    Raises:
-        UsageError: If the name is empty, or the address is invalid.
-
-    Example:
-        >>> import coord
-        >>> with coord.connect("memory://") as client:
-        ...
-        ...     @client.service("orders", address="10.0.0.7:8080")
-        ...     def main():
-        ...         return [each.address for each in client.instances("orders")]
-        ...     (main(), client.instances("orders"))
-        (['10.0.0.7:8080'], ())
-    """
-    from coord.recipes._blocking.registry.register import Service
-
-    return Service(default, service, address=address, **options)
 
 
 def serving(

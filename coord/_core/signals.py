@@ -24,7 +24,7 @@ def exit_on_sigterm() -> None:
     cancelled and awaited first. A second SIGTERM does not interrupt the cleanup.
 
     Call this function at startup. It has no effect outside the main thread, or if SIGTERM already has a handler.
-    `coord.service` and the ``run()`` methods of scheduled jobs call it automatically.
+    The ``run()`` methods of scheduled jobs call it automatically.
     """
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _leave)

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.drain import Drains
-    from coord.recipes._blocking.registry.register import Registration, Service
+    from coord.recipes._blocking.registry.register import Registration
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, RegisterOptions
+    from coord.recipes.registry.register import RegisterOptions
     from coord.recipes.stm import Isolation, Result
 
 
@@ -366,15 +366,6 @@ class Recipes(Checked):
             layout=layout,
             timeout=timeout,
         )
-
-    def service(self: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]) -> Service:
-        """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-        See `coord.service`.
-        """
-        from coord.recipes._blocking.registry.register import Service
-
-        return Service(self, service, address=address, **options)
 
     def serving(
         self: RecipeClient,

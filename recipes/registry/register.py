@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, TypedDict
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, async_check_callback, async_check_function
+from coord._core.callables import async_check_callback
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
-from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import AsyncEphemeral
-from coord.recipes._base.names import CallName, check_text
 from coord.recipes._base.retry import Retrier
 from coord.recipes.registry.health import AsyncHealthChecker, HealthChecker, make_check
 from coord.recipes.registry.instance import (
@@ -30,13 +27,10 @@ from coord.recipes.registry.instance import (
     check_instance,
     new_instance,
     parse_instance,
-    service_prefix,
 )
 from coord.recipes.registry.layouts import Layout
 
 logger = logging.getLogger("coord.registry")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # --- Registrations
 
@@ -201,8 +195,6 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
 
 # --- Services: registered while their main function runs
 
-Address = str | Callable[[], str]
-
 
 class RegisterOptions(TypedDict, total=False):
     """The keyword arguments of `register`."""
@@ -218,61 +210,3 @@ class RegisterOptions(TypedDict, total=False):
     check_failures: int
     layout: Layout
     timeout: Timeout
-
-
-class AsyncService:
-    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly.
-
-    Args:
-        service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: The address of the instance, or a function that returns it. The function is called on each
-            registration.
-        options: The other arguments of `register`.
-
-    Raises:
-        UsageError: If the name is empty, or the address is invalid.
-
-    Example:
-        >>> import coord
-        >>> async with coord.aio.connect("memory://") as client:
-        ...
-        ...     @client.service("orders", address="10.0.0.7:8080")
-        ...     async def main():
-        ...         return [each.address for each in await client.instances("orders")]
-        ...     (await main(), await client.instances("orders"))
-        (['10.0.0.7:8080'], ())
-    """
-
-    def __init__(
-        self, client: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
-    ) -> None:
-        service_prefix(check_text(service, "service"))
-        if not (isinstance(address, str) and address) and not callable(address):
-            raise UsageError(f"address must be a str or a function that returns one, got {address!r}")
-        self._client = client
-        self._service = service
-        self._address = address
-        self._options = options
-
-    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate a function so that the instance is registered while it runs.
-
-        Raises:
-            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
-                that the service name refers to.
-        """
-        async_check_function(function)
-        name = CallName(self._service, function)
-
-        @functools.wraps(function)
-        async def registered(*args: P.args, **kwargs: P.kwargs) -> R:
-            exit_on_sigterm()
-            address = self._address() if callable(self._address) else self._address
-            async with AsyncRegistration(self._client, str(name.fill(args, kwargs)), address, **self._options):
-                return await async_call(function, *args, **kwargs)
-
-        return registered

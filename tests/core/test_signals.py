@@ -85,11 +85,7 @@ def repeat(client: coord.Client, work: Callable[[], object]) -> None:
     client.every("10ms", name="job").run(work)
 
 
-def serve(client: coord.Client, work: Callable[[], object]) -> None:
-    client.service("job", address="a:1")(work)()
-
-
-@pytest.mark.parametrize("run", [lead, repeat, serve])
+@pytest.mark.parametrize("run", [lead, repeat])
 def test_long_running_decorators_call_it(run: Callable[[coord.Client, Callable[[], object]], None]) -> None:
     calls = 0
 

@@ -3,22 +3,19 @@
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, Unpack
+from typing import Any, ClassVar
 
 from coord._core.backend import Backend
-from coord._core.callables import call, check_callback, check_function
+from coord._core.callables import check_callback
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
-from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import Background, RecipeClient
-from coord.recipes._base.names import CallName, check_text
 from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes.registry.health import HealthChecker, make_check
@@ -30,10 +27,9 @@ from coord.recipes.registry.instance import (
     check_instance,
     new_instance,
     parse_instance,
-    service_prefix,
 )
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.register import Address, P, R, RegisterOptions, logger
+from coord.recipes.registry.register import logger
 
 
 class Registration(Ephemeral[Instance]):
@@ -192,61 +188,3 @@ class Registration(Ephemeral[Instance]):
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
                 logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
-
-
-class Service:
-    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
-
-    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
-    application handles SIGTERM itself, as web servers do, SIGTERM raises `SystemExit` with exit code 143 so that the
-    instance is deregistered promptly.
-
-    Args:
-        service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: The address of the instance, or a function that returns it. The function is called on each
-            registration.
-        options: The other arguments of `register`.
-
-    Raises:
-        UsageError: If the name is empty, or the address is invalid.
-
-    Example:
-        >>> import coord
-        >>> with coord.connect("memory://") as client:
-        ...
-        ...     @client.service("orders", address="10.0.0.7:8080")
-        ...     def main():
-        ...         return [each.address for each in client.instances("orders")]
-        ...     (main(), client.instances("orders"))
-        (['10.0.0.7:8080'], ())
-    """
-
-    def __init__(
-        self, client: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
-    ) -> None:
-        service_prefix(check_text(service, "service"))
-        if not (isinstance(address, str) and address) and not callable(address):
-            raise UsageError(f"address must be a str or a function that returns one, got {address!r}")
-        self._client = client
-        self._service = service
-        self._address = address
-        self._options = options
-
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Decorate a function so that the instance is registered while it runs.
-
-        Raises:
-            UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
-                that the service name refers to.
-        """
-        check_function(function)
-        name = CallName(self._service, function)
-
-        @functools.wraps(function)
-        def registered(*args: P.args, **kwargs: P.kwargs) -> R:
-            exit_on_sigterm()
-            address = self._address() if callable(self._address) else self._address
-            with Registration(self._client, str(name.fill(args, kwargs)), address, **self._options):
-                return call(function, *args, **kwargs)
-
-        return registered

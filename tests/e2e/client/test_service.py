@@ -1,4 +1,4 @@
-"""An application with a decorated main function deregisters before its lease expires, however it exits."""
+"""A registered application deregisters before its lease expires, however it exits."""
 
 from __future__ import annotations
 
@@ -19,12 +19,10 @@ import coord
 
 os.environ["COORD_ENDPOINTS"], service = sys.argv[1:]
 
-@coord.service(service, address=lambda: "10.0.0.7:80", ttl=60)
-def main():
+coord.exit_on_sigterm()
+with coord.register(service, "127.0.0.1:80", ttl=60):
     print("serving", flush=True)
     time.sleep(60)
-
-main()
 """
 
 SERVES_ON_ASYNCIO = """
@@ -33,11 +31,12 @@ import coord
 
 os.environ["COORD_ENDPOINTS"], service = sys.argv[1:]
 
-@coord.aio.service(service, address=lambda: "10.0.0.7:80", ttl=60)
 async def main():
-    print("serving", flush=True)
-    await asyncio.sleep(60)
+    async with coord.aio.register(service, "127.0.0.1:80", ttl=60):
+        print("serving", flush=True)
+        await asyncio.sleep(60)
 
+coord.exit_on_sigterm()
 asyncio.run(main())
 """
 

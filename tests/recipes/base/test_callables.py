@@ -55,7 +55,6 @@ NAMED: dict[str, Callable[[Any, str], Callable[..., Any]]] = {
     "once": lambda client, name: client.once(name),
     "once, run": lambda client, name: lambda function: functools.partial(client.once(name).run, function),
     "leader_only": lambda client, name: client.election(name).leader_only,
-    "service": lambda client, name: client.service(name, address="a:1"),
 }
 """Recipes that run a function under a name."""
 
@@ -135,7 +134,6 @@ RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "unique": lambda client, function: client.unique("x", period="1h").run(function),
     "synchronized": lambda client, function: client.synchronized("x")(function)(),
     "leader_only": lambda client, function: client.election("x").leader_only(function)(),
-    "service": lambda client, function: client.service("x", address="a:1")(function)(),
     "stm": lambda client, function: client.stm(function),
 }
 

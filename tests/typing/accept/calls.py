@@ -23,17 +23,7 @@ with coord.connect("memory://", timeout=None) as client, coord.use_as_default(cl
         assert_type([each.address for each in view.instances], list[str])
 
 
-@coord.service("orders", address="a:1", weight=2, check=lambda: True)
-def serve(port: int) -> str:
-    return str(port)
-
-
-assert_type(serve(80), str)
-
-
-@coord.aio.service("orders", address=lambda: "a:1", zone="b")
-async def serve_on_asyncio(port: int) -> str:
-    return str(port)
+coord.serving("orders", weight=2, check=lambda: True)
 
 
 async def work() -> None:
