@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from coord._api.functions import semaphore as semaphore
     from coord._api.functions import serving as serving
     from coord._api.functions import stm as stm
-    from coord._api.functions import synchronized as synchronized
     from coord._api.functions import topic as topic
     from coord._api.functions import unique as unique
     from coord._client._blocking.client import Client as Client

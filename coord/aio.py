@@ -36,7 +36,6 @@ if TYPE_CHECKING:
         semaphore,
         serving,
         stm,
-        synchronized,
         topic,
         unique,
     )
@@ -163,7 +162,6 @@ if TYPE_CHECKING:
         "serving",
         "shutdown",
         "stm",
-        "synchronized",
         "topic",
         "types",
         "unique",

@@ -36,7 +36,7 @@ class Coord:
 
         ```python
         @app.post("/reports/<day>")
-        @coord.synchronized("reports/{day}", timeout=0)
+        @coord.lock("reports/{day}", timeout=0)
         def report(day): ...
         ```
 

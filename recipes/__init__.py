@@ -10,7 +10,6 @@ RECIPES: Final = {
     "semaphore": "locks.semaphore.AsyncSemaphore",
     "locks": "locks.multi.AsyncLocks",
     "adopt": "locks.adoption.AsyncAdoption",
-    "synchronized": "locks.synchronized.async_synchronized",
     "lock_graph": "locks.graph.async_lock_graph",
     # leaders and jobs
     "election": "election.election.AsyncElection",
@@ -44,5 +43,8 @@ RECIPES: Final = {
     "event": "barriers.event.AsyncEvent",
 }
 
-DECORATORS: Final = {"election", "every", "once", "synchronized", "unique"}
+DECORATORS: Final = {"election", "every", "once", "unique"}
 """Recipes used as decorators at import time. Their functions look up the default client on each use."""
+
+LOCKS: Final = {"lock", "locks", "rlock", "semaphore"}
+"""Recipes that keep their client, but look up the default client on each call of a function that they decorate."""

@@ -13,7 +13,7 @@ from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rlock import AsyncReentrantGuard, AsyncRLock
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
-    from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import AsyncMonitor
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.gate import QueueGate
@@ -191,27 +190,6 @@ class AsyncRecipes(Checked):
         from coord.recipes.locks.adoption import AsyncAdoption
 
         return AsyncAdoption(self, token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
-
-    def synchronized(
-        self: RecipeClient,
-        name: str | bytes,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncGuard], object] | None = None,
-        max_hold: Duration | None = None,
-        label: str | None = None,
-        guard: str | None = None,
-    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-        """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
-
-        See `coord.aio.synchronized`.
-        """
-        from coord.recipes.locks.synchronized import async_synchronized
-
-        return async_synchronized(
-            self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
-        )
 
     async def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.

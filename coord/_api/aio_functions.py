@@ -14,7 +14,7 @@ from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from datetime import tzinfo
     from typing import Any, Literal, Unpack
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rlock import AsyncReentrantGuard, AsyncRLock
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
-    from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import AsyncMonitor
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.gate import QueueGate
@@ -103,7 +102,7 @@ def lock(
 
     return AsyncLock(
         default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
+    )._decorating_for(default)
 
 
 def rlock(
@@ -145,7 +144,7 @@ def rlock(
 
     return AsyncRLock(
         default_or_later(), name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
+    )._decorating_for(default)
 
 
 def rwlock(
@@ -238,7 +237,7 @@ def semaphore(
         on_lost=on_lost,
         max_hold=max_hold,
         label=label,
-    )
+    )._decorating_for(default)
 
 
 def locks(
@@ -287,7 +286,7 @@ def locks(
         on_lost=on_lost,
         max_hold=max_hold,
         label=label,
-    )
+    )._decorating_for(default)
 
 
 def adopt(
@@ -331,37 +330,6 @@ def adopt(
 
     return AsyncAdoption(
         default_or_later(), token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
-
-
-def synchronized(
-    name: str | bytes,
-    *,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    on_lost: Callable[[AsyncGuard], object] | None = None,
-    max_hold: Duration | None = None,
-    label: str | None = None,
-    guard: str | None = None,
-) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-    """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
-
-    Args:
-        name: The name of the lock. A str may refer to the function's arguments: ``"user/{user_id}"``.
-        ttl: As for `lock`.
-        timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
-        on_lost: As for `lock`.
-        max_hold: As for `lock`.
-        label: As for `lock`.
-        guard: The name of the keyword argument that receives the guard.
-
-    Raises:
-        UsageError: If an argument is invalid.
-    """
-    from coord.recipes.locks.synchronized import async_synchronized
-
-    return async_synchronized(
-        default, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
     )
 
 

@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from coord.recipes.config.config import T
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.locks.graph import LockGraph
-    from coord.recipes.locks.synchronized import P, R
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import ItemT
     from coord.recipes.registry.balance import BalanceName
@@ -104,7 +103,9 @@ def lock(
     """
     from coord.recipes._blocking.locks.lock import Lock
 
-    return Lock(default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
+    return Lock(
+        default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )._decorating_for(default)
 
 
 def rlock(
@@ -146,7 +147,7 @@ def rlock(
 
     return RLock(
         default_or_later(), name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
+    )._decorating_for(default)
 
 
 def rwlock(
@@ -237,7 +238,7 @@ def semaphore(
         on_lost=on_lost,
         max_hold=max_hold,
         label=label,
-    )
+    )._decorating_for(default)
 
 
 def locks(
@@ -286,7 +287,7 @@ def locks(
         on_lost=on_lost,
         max_hold=max_hold,
         label=label,
-    )
+    )._decorating_for(default)
 
 
 def adopt(
@@ -330,37 +331,6 @@ def adopt(
 
     return Adoption(
         default_or_later(), token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
-
-
-def synchronized(
-    name: str | bytes,
-    *,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    on_lost: Callable[[Guard], object] | None = None,
-    max_hold: Duration | None = None,
-    label: str | None = None,
-    guard: str | None = None,
-) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
-
-    Args:
-        name: The name of the lock. A str may refer to the function's arguments: ``"user/{user_id}"``.
-        ttl: As for `lock`.
-        timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
-        on_lost: As for `lock`.
-        max_hold: As for `lock`.
-        label: As for `lock`.
-        guard: The name of the keyword argument that receives the guard.
-
-    Raises:
-        UsageError: If an argument is invalid.
-    """
-    from coord.recipes._blocking.locks.synchronized import synchronized
-
-    return synchronized(
-        default, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
     )
 
 

@@ -24,7 +24,7 @@ class LockMiddleware(MiddlewareMixin):
     The status is 503 if coord's server is unreachable:
 
     ```python
-    @coord.synchronized("reports/{pk}", timeout=0)
+    @coord.lock("reports/{pk}", timeout=0)
     def report(request, pk): ...
     ```
     """

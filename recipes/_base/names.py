@@ -98,13 +98,12 @@ class CallName:
     Args:
         name: A template string, or bytes, which are used verbatim.
         function: The function whose arguments fill in the template.
-        guard: A parameter of the function that the caller does not pass.
 
     Raises:
         UsageError: If the name is malformed, or refers to a parameter that the function does not have.
     """
 
-    def __init__(self, name: str | bytes, function: Callable[..., Any], guard: str | None = None) -> None:
+    def __init__(self, name: str | bytes, function: Callable[..., Any]) -> None:
         self._name = name
         self._fields = name_fields(name)
         if not self._fields:
@@ -113,7 +112,7 @@ class CallName:
 
         self._signature = inspect.signature(function)
         for field in self._fields:
-            if field == guard or field not in self._signature.parameters:
+            if field not in self._signature.parameters:
                 what = getattr(function, "__qualname__", repr(function))
                 raise UsageError(f"the name {name!r} refers to {field!r}, but {what}() has no such parameter")
 

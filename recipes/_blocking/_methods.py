@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from coord.recipes.config.config import T
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.locks.graph import LockGraph
-    from coord.recipes.locks.synchronized import P, R
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import ItemT
     from coord.recipes.registry.balance import BalanceName
@@ -193,27 +192,6 @@ class Recipes(Checked):
         from coord.recipes._blocking.locks.adoption import Adoption
 
         return Adoption(self, token, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
-
-    def synchronized(
-        self: RecipeClient,
-        name: str | bytes,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        on_lost: Callable[[Guard], object] | None = None,
-        max_hold: Duration | None = None,
-        label: str | None = None,
-        guard: str | None = None,
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
-
-        See `coord.synchronized`.
-        """
-        from coord.recipes._blocking.locks.synchronized import synchronized
-
-        return synchronized(
-            self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label, guard=guard
-        )
 
     def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.

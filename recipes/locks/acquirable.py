@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Final, Literal, ParamSpec, Self, TypeVar, overload
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call
+from coord._core.callables import async_call, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.contended import AsyncGuarded, async_check_guarded
+from coord.recipes._base.contended import AsyncGuarded
 from coord.recipes._base.guard import AsyncGuard, live_guards
 from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller, with_fields
@@ -48,6 +49,7 @@ class AsyncAcquirable(AsyncGuarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]
+    _decorator_client: RecipeClient | None = None
 
     def __init__(
         self,
@@ -171,20 +173,22 @@ class AsyncAcquirable(AsyncGuarded[A]):
             UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
                 that the name refers to.
         """
-        return self._decorate(function, None)
-
-    def _decorate(self, function: Callable[P, Awaitable[R]], guard: str | None) -> Callable[P, Coroutine[Any, Any, R]]:
-        async_check_guarded(function, guard)
-        lock_for = self._per_call(function, guard)
+        async_check_function(function)
+        lock = copy.copy(self)
+        lock._client = self._decorator_client or self._client
+        lock_for = lock._per_call(function)
 
         @functools.wraps(function)
         async def locked(*args: P.args, **kwargs: P.kwargs) -> R:
-            async with lock_for(args, kwargs) as held:
-                if guard is not None:
-                    kwargs[guard] = held
+            async with lock_for(args, kwargs):
                 return await async_call(function, *args, **kwargs)
 
         return locked
+
+    def _decorating_for(self, client: RecipeClient) -> Self:
+        """Let decorated functions use `client`: they outlive the test or event loop during which they were imported."""
+        self._decorator_client = client
+        return self
 
     def _scopes(self) -> Collection[bytes]:
         """Return an identifier for each lock that this object stands for. Objects that contend share one."""

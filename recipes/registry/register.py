@@ -32,8 +32,6 @@ from coord.recipes.registry.layouts import Layout
 
 logger = logging.getLogger("coord.registry")
 
-# --- Registrations
-
 
 class AsyncRegistration(AsyncEphemeral[Instance]):
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
@@ -191,9 +189,6 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
                 logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
-
-
-# --- Services: registered while their main function runs
 
 
 class RegisterOptions(TypedDict, total=False):

@@ -76,6 +76,6 @@ def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
     examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").glob("*.py")]
     for example in examples:
         for program in programs_in(example) + re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M):
-            names = re.findall(r"\b(?:lock|rlock|locks|election|synchronized)\(\"([^\"]+)\"", program)
+            names = re.findall(r"\b(?:lock|rlock|locks|election)\(\"([^\"]+)\"", program)
             keys = re.findall(r"\bput\(\"([^\"]+)\"", program)
             assert not [key for key in keys for name in names if key.startswith(f"{name}/")], program

@@ -154,7 +154,10 @@ def definition(name: str, imports: Imports, *, blocking: bool, method: bool) -> 
     if wait and not method:
         keyword = f"@checked\n{keyword}"
     docstring = docstring.replace("\\", "\\\\").replace('"""', '\\"""')
-    body = f'"""{docstring}\n"""\nfrom {found.name} import {recipe}\n\nreturn {wait}{recipe}({", ".join(passed)})\n'
+    result_of = f"{wait}{recipe}({', '.join(passed)})"
+    if not method and name in table("LOCKS"):
+        result_of += "._decorating_for(default)"
+    body = f'"""{docstring}\n"""\nfrom {found.name} import {recipe}\n\nreturn {result_of}\n'
     return f"{keyword}def {name}({ast.unparse(parameters)}) -> {result}:\n{textwrap.indent(body, '    ')}"
 
 

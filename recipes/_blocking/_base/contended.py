@@ -57,9 +57,9 @@ class Contended(Checked, Generic[A]):
         self._held: Guards[A] = Guards()  # acquired and not yet released
         self._entered: Guards[A] = Guards()  # the guards of open blocks, released or not
 
-    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
+    def _per_call(self, function: Callable[..., Any]) -> Callable[[Any, Any], Self]:
         """Return a function that takes the arguments of a call and returns this recipe with its name filled in."""
-        templates = [CallName(name, function, guard) for name in self._templates]
+        templates = [CallName(name, function) for name in self._templates]
 
         def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             if (names := tuple(each.fill(args, kwargs) for each in templates)) == self._templates:

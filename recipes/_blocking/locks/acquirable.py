@@ -3,15 +3,16 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
-from typing import Literal, TypeVar, overload
+from typing import Literal, Self, TypeVar, overload
 
 from coord._core.backend import Backend
-from coord._core.callables import call
+from coord._core.callables import call, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, Default
@@ -23,7 +24,7 @@ from coord.recipes._base.owner import describe_caller, with_fields
 from coord.recipes._base.retry import PROBE_SECONDS
 from coord.recipes._base.wait_queue import WaitQueue, lock_rules
 from coord.recipes._base.waiting import AcquireOptions, acquire_options
-from coord.recipes._blocking._base.contended import Guarded, check_guarded
+from coord.recipes._blocking._base.contended import Guarded
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.locks.acquirable import HOLDER_KEYS, MAX_LABEL, P, R, has_exited
 from coord.recipes.locks.contenders import Contender, lock_contenders
@@ -35,6 +36,7 @@ class Acquirable(Guarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]
+    _decorator_client: RecipeClient | None = None
 
     def __init__(
         self,
@@ -158,20 +160,22 @@ class Acquirable(Guarded[A]):
             UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
                 that the name refers to.
         """
-        return self._decorate(function, None)
-
-    def _decorate(self, function: Callable[P, R], guard: str | None) -> Callable[P, R]:
-        check_guarded(function, guard)
-        lock_for = self._per_call(function, guard)
+        check_function(function)
+        lock = copy.copy(self)
+        lock._client = self._decorator_client or self._client
+        lock_for = lock._per_call(function)
 
         @functools.wraps(function)
         def locked(*args: P.args, **kwargs: P.kwargs) -> R:
-            with lock_for(args, kwargs) as held:
-                if guard is not None:
-                    kwargs[guard] = held
+            with lock_for(args, kwargs):
                 return call(function, *args, **kwargs)
 
         return locked
+
+    def _decorating_for(self, client: RecipeClient) -> Self:
+        """Let decorated functions use `client`: they outlive the test or event loop during which they were imported."""
+        self._decorator_client = client
+        return self
 
     def _scopes(self) -> Collection[bytes]:
         """Return an identifier for each lock that this object stands for. Objects that contend share one."""

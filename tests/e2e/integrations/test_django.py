@@ -32,7 +32,7 @@ import coord
 from django.http import HttpResponse
 from django.urls import path
 
-@coord.synchronized("reports/{pk}", timeout=0)
+@coord.lock("reports/{pk}", timeout=0)
 def report(request, pk):
     return HttpResponse("made")
 

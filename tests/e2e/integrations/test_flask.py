@@ -24,7 +24,7 @@ extension = Coord(app)
 app.add_url_rule("/ready", view_func=extension.ready)
 
 @app.get("/reports/<day>")
-@coord.synchronized("reports/{{day}}", timeout=0, ttl={ttl})
+@coord.lock("reports/{{day}}", timeout=0, ttl={ttl})
 def report(day):
     if "wait" in request.args:
         threading.Event().wait()

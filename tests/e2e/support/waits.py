@@ -78,11 +78,6 @@ async def several_locks(stage: Stage) -> None:
     await stage.enter(stage.client.locks("x", "y", "z"))
 
 
-@waits(_locked)
-async def synchronized(stage: Stage) -> None:
-    await stage.do(stage.client.synchronized("x")(stage.function)())
-
-
 # --- elections
 
 

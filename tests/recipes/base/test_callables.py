@@ -51,7 +51,7 @@ def test_a_coroutine_function_is_refused_before_anything_is_recorded(give: Calla
 
 
 NAMED: dict[str, Callable[[Any, str], Callable[..., Any]]] = {
-    "synchronized": lambda client, name: client.synchronized(name),
+    "lock": lambda client, name: client.lock(name),
     "once": lambda client, name: client.once(name),
     "once, run": lambda client, name: lambda function: functools.partial(client.once(name).run, function),
     "leader_only": lambda client, name: client.election(name).leader_only,
@@ -132,7 +132,7 @@ async def returns_pending(*_: object) -> object:
 RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "once": lambda client, function: client.once("x").run(function),
     "unique": lambda client, function: client.unique("x", period="1h").run(function),
-    "synchronized": lambda client, function: client.synchronized("x")(function)(),
+    "lock": lambda client, function: client.lock("x")(function)(),
     "leader_only": lambda client, function: client.election("x").leader_only(function)(),
     "stm": lambda client, function: client.stm(function),
 }
@@ -221,7 +221,7 @@ def test_a_set_that_is_not_part_of_the_name_is_accepted() -> None:
     team = Team("ann")
     team.hidden = [{"ann", "bob"}, team]
     with coord.connect("memory://") as client:
-        assert client.synchronized("sync-{team}")(lambda team: team)(team) is team
+        assert client.lock("sync-{team}")(lambda team: team)(team) is team
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import coord
-from coord import ConfigChange, Guard, Job, Leadership
+from coord import ConfigChange, Job, Leadership
 
 
 def nightly(leader: Leadership) -> None:
@@ -26,13 +26,6 @@ def program(client: coord.Client, other: coord.aio.Client) -> None:
     client.election("cron").leader_only(nightly).start()
     other.election("cron").leader_only(nightly_too).start()
     client.queue("mail", on_lost=given_back)
-
-    @client.synchronized("report/{day}", guard="held")
-    def report(day: str, *, held: Guard | None = None) -> None:
-        assert held is not None
-        held.check()
-
-    report("monday")
 
 
 class Stock:

@@ -15,7 +15,7 @@ async def work() -> None:
         found = await client.get("key")
         assert_type(found, coord.KeyValue | None)
 
-        @client.synchronized("user/{user_id}", timeout=1)
+        @client.lock("user/{user_id}", timeout=1)
         async def locked(user_id: int) -> str:
             return str(user_id)
 

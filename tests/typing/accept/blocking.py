@@ -31,7 +31,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     with client.rlock("stock", owner="job-7") as held:
         assert_type(held.depth, int)
 
-    @client.synchronized("user/{user_id}", timeout=1)
+    @client.lock("user/{user_id}", timeout=1)
     def work(user_id: int) -> str:
         return str(user_id)
 

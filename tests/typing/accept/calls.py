@@ -34,7 +34,6 @@ async def work() -> None:
             assert_type(await held.txn().put("a", "1").commit(), TxnResult)
         if (tried := await client.lock("stock").acquire(blocking=False)) is not False:
             assert_type(await tried.release(), bool)
-        assert_type(await serve_on_asyncio(80), str)
         async with client.register("orders", "a:1"), client.discover("orders") as view:
             async for change in view.changes():
                 assert_type(change.instance.address, str)

@@ -1,4 +1,4 @@
-"""Synchronized functions, blocking and asyncio, on the in-process backend."""
+"""Functions that a lock decorates, blocking and asyncio, on the in-process backend."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ import pytest
 
 import coord
 from coord.errors import LockTimeout, UsageError
-from coord.recipes._base.guard import AsyncGuard
-from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._methods import AsyncRecipes
@@ -46,7 +44,7 @@ def names(client: Client | AsyncClient) -> set[bytes]:
 def test_a_call_holds_the_lock_while_it_runs() -> None:
     client = Client()
 
-    @client.synchronized("nightly")
+    @client.lock("nightly")
     def work(x: int, *, y: int = 2) -> tuple[int, int]:
         """Works."""
         assert names(client) == {b"nightly"}
@@ -76,26 +74,12 @@ def test_the_name_is_made_of_the_arguments(name: Any, args: Any, kwargs: Any, lo
     client = Client()
     seen: list[set[bytes]] = []
 
-    @client.synchronized(name)
+    @client.lock(name)
     def work(user_id: Any, kind: str = "plain", *rest: Any) -> None:
         seen.append(names(client))
 
     work(*args, **kwargs)
     assert seen == [{locked}]
-
-
-def test_the_body_may_have_the_guard() -> None:
-    client = Client()
-
-    @client.synchronized("nightly", guard="held")
-    def work(x: int, held: Guard | None = None) -> tuple[int, int]:
-        assert held is not None
-        held.put("k", str(x))
-        return x, held.fence
-
-    x, fence = work(1)
-    assert x == 1
-    assert fence > 0
 
 
 async def coroutine(user_id: int) -> None:
@@ -122,8 +106,6 @@ async def async_generator(user_id: int) -> AsyncIterator[int]:
         ("user/{}", {}, plain),
         ("user/{0}", {}, plain),
         ("user/{", {}, plain),
-        ("user/{user_id}", {"guard": "user_id"}, plain),
-        ("nightly", {"guard": "held"}, plain),
         ("nightly", {"ttl": 0}, plain),
         ("nightly", {"timeout": "soon"}, plain),
         ("nightly", {}, coroutine),
@@ -133,21 +115,21 @@ async def async_generator(user_id: int) -> AsyncIterator[int]:
     ],
 )
 def test_mistakes_are_reported_when_it_is_decorated(name: str, options: Any, function: Any) -> None:
-    for decorate in (Client().synchronized, coord.synchronized):
+    for decorate in (Client().lock, coord.lock):
         with pytest.raises(UsageError):
             decorate(name, **options)(function)
     if function is not coroutine:
         with pytest.raises(UsageError):
-            AsyncClient().synchronized(name, **options)(function)
+            AsyncClient().lock(name, **options)(function)
 
 
 def test_the_default_client_is_asked_for_at_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_ENDPOINTS", "nonsense://")
 
-    @coord.synchronized("nightly")
+    @coord.lock("nightly")
     def work() -> None: ...
 
-    @coord.aio.synchronized("nightly")
+    @coord.aio.lock("nightly")
     async def work_async() -> None: ...
 
     with pytest.raises(UsageError):
@@ -156,21 +138,27 @@ def test_the_default_client_is_asked_for_at_the_call(monkeypatch: pytest.MonkeyP
         asyncio.run(work_async())
 
 
+@pytest.mark.parametrize("recipe", [coord.lock, coord.rlock, coord.locks, lambda name: coord.semaphore(name, 2)])
+def test_a_function_outlives_the_default_client_of_its_import(recipe: Any) -> None:
+    with coord.connect("memory://") as first, coord.use_as_default(first):
+        work = recipe("nightly")(lambda: len(coord.lock_graph().locks))
+    with coord.connect("memory://") as second, coord.use_as_default(second):
+        assert work() == 1
+
+
 def test_asyncio() -> None:
     async def program() -> None:
         client = AsyncClient()
 
-        @client.synchronized("user/{user_id}", timeout=0, guard="held")
-        async def work(user_id: int, held: AsyncGuard | None = None) -> set[bytes]:
-            assert held is not None
-            await held.put("k", "v")
+        @client.lock("user/{user_id}", timeout=0)
+        async def work(user_id: int) -> set[bytes]:
             await asyncio.sleep(0)
-            return names(client) - {b""}
+            return names(client)
 
         assert inspect.iscoroutinefunction(work)
         assert await work(7) == {b"user/7"}
         done = await asyncio.gather(work(1), work(1), work(2), return_exceptions=True)
         assert sum(isinstance(each, LockTimeout) for each in done) == 1
-        assert names(client) == {b""}
+        assert names(client) == set()
 
     asyncio.run(program())
