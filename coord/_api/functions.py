@@ -1090,6 +1090,7 @@ def queue(
             fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
+            A worker then fails the attempt, and replaces a handler that is stuck.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack`. By default the delay doubles

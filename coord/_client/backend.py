@@ -153,6 +153,10 @@ class BackendBase(Backend):
         """See `Backend.sleep`."""
         await self._wait(_nothing, _never, until=until, session=session)
 
+    async def wait_for(self, condition: Callable[[], bool], listen: Listen, *, until: float | None = None) -> bool:
+        """See `Backend.wait_for`."""
+        return bool(await self._wait(lambda: condition() or None, listen, until=until))
+
     async def session(self, ttl: float, *, deadline: float | None) -> LeaseSession:
         """See `Backend.session`."""
         keeper = self._keeper.keeper
@@ -195,26 +199,28 @@ class BackendBase(Backend):
 
     async def claim(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
         """See `Backend.claim`."""
-        ledger: Ledger = ticket.ledger
-        session: LeaseSession = ticket.session
+        tickets = ticket if isinstance(ticket, list) else [ticket]
+        ledger: Ledger = tickets[0].ledger
+        session: LeaseSession = tickets[0].session
         # A response is useless if the lease may have expired by the time it arrives.
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
-        ledger.begin_claim(ticket, give_up)
+        for each in tickets:
+            ledger.begin_claim(each, give_up)
         try:
             result = await self._commit_repeatable(request, deadline=give_up)
         except OutcomeUnknown:
             session.check()
             raise
         except LeaseNotFound as error:
-            ledger.end_claim(ticket)
+            ledger.end_claim(*tickets)
             session.mark_lost("expired")
             raise session.loss() from error
         except CoordError as error:
-            ledger.end_claim(ticket)
+            ledger.end_claim(*tickets)
             if isinstance(error, CallTimeout | Unavailable):
                 session.check()
             raise
-        ledger.end_claim(ticket)
+        ledger.end_claim(*tickets)
         session.check()
         return result
 

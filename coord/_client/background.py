@@ -233,14 +233,18 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
                 handle._log_overdue()
         self._finish_work(deadline)
 
-    def _finish_work(self, deadline: float | None = None) -> None:
-        """Wait for the tasks that outlast `close`. At `deadline`, interrupt any waits they are blocked in."""
-        deadline = deadline or time.monotonic() + STOP_SECONDS
+    def _end_work(self) -> list[BackgroundTask]:
+        """Stop the tasks that outlast `close`, and return them."""
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
             handle.end()
+        return handles
+
+    def _finish_work(self, deadline: float | None = None) -> None:
+        """Wait for the tasks that outlast `close`. At `deadline`, interrupt any waits they are blocked in."""
+        deadline = deadline or time.monotonic() + STOP_SECONDS
         # Wait for all of them first: after `end_waits`, the handlers of a worker can no longer use the client.
-        for handle in [each for each in handles if not each._stop_by(deadline)]:
+        for handle in [each for each in self._end_work() if not each._stop_by(deadline)]:
             if is_exiting():
                 handle._log_overdue()  # otherwise `close` has logged it
             self._backend.end_waits()
@@ -252,7 +256,10 @@ _groups: Final[weakref.WeakSet[BackgroundTasks]] = weakref.WeakSet()
 
 
 def _finish_at_exit() -> None:
-    for group in list(_groups):
+    groups = list(_groups)
+    for group in groups:  # all of them first, so that their grace periods overlap
+        group._end_work()
+    for group in groups:
         group._finish_work()
 
 

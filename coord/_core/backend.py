@@ -24,6 +24,7 @@ from typing import Any, Protocol, overload
 
 from coord._core.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
 from coord._core.ops import Get, Join, Txn
+from coord._core.waiting import Listen
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +261,14 @@ class Backend(Protocol):
         """
         ...
 
+    async def wait_for(self, condition: Callable[[], bool], listen: Listen, *, until: float | None = None) -> bool:
+        """Wait for a condition in this process, whose changes `listen` reports. Return False if `until` passes first.
+
+        Raises:
+            ClosedError: If the client was closed.
+        """
+        ...
+
     async def session(self, ttl: float, *, deadline: float | None) -> Session:
         """Return the client's session with this TTL, creating it if necessary.
 
@@ -309,13 +318,13 @@ class Backend(Protocol):
         ...
 
     @overload
-    async def claim(self, ticket: Ticket, request: Txn, *, deadline: float | None) -> TxnResult: ...
+    async def claim(self, ticket: Ticket | list[Ticket], request: Txn, *, deadline: float | None) -> TxnResult: ...
 
     @overload
     async def claim(self, ticket: Ticket, request: Join, *, deadline: float | None) -> Joined: ...
 
-    async def claim(self, ticket: Ticket, request: Txn | Join, *, deadline: float | None) -> Any:
-        """Commit the transaction that creates the ticket's key, and record the result in the ledger.
+    async def claim(self, ticket: Ticket | list[Ticket], request: Txn | Join, *, deadline: float | None) -> Any:
+        """Commit the transaction that creates the key of a ticket, or of several in one session, and record the result.
 
         Raises:
             LeaseLost: If the ticket's session is lost.

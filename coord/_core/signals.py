@@ -10,10 +10,14 @@ from types import FrameType
 from typing import Any, Final
 
 from coord._core import fork
+from coord._core.waiting import Listeners
 from coord._system.processes import signal_main_thread
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
 """The exit code that a shell reports for a process killed by SIGTERM."""
+
+terminating: Final = Listeners()
+"""Notified inside the signal handler of `exit_on_sigterm`, before anything is unwound."""
 
 
 def exit_on_sigterm() -> None:
@@ -32,6 +36,7 @@ def exit_on_sigterm() -> None:
 
 def _leave(*_: object) -> None:
     signal.signal(signal.SIGTERM, _ignore)
+    terminating.notify()
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:

@@ -42,6 +42,7 @@ def list_queues(options: Options) -> None:
 @click.option("--priority", type=click.IntRange(0, 255), default=DEFAULT_PRIORITY, help="0 is delivered first.")
 @click.option("--delay", type=DURATION, default=0, help="Time before the job may be delivered.")
 @click.option("--dedup-key", help="Enqueue nothing if a recent job has this key.")
+@click.option("--unique-key", help="Enqueue nothing while a waiting, delayed or running job has this key.")
 @click.pass_obj
 def put(options: Options, /, name: str, item: str | None, is_json: bool, **placement: Any) -> None:
     """Enqueue a job and print its ID."""
@@ -109,14 +110,28 @@ def show(options: Options, name: str, job_id: str) -> None:
 @click.option("--all", "everything", is_flag=True, help="Retry all dead jobs.")
 @click.pass_obj
 def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -> None:
-    """Requeue dead jobs. Exit status 1 if one of the ids is not a dead job."""
+    """Requeue dead jobs. Exit status 1 if an id is not a dead job, or another job has its unique key."""
     if bool(ids) == everything:
         raise click.UsageError("give either job ids or --all")
     with _queue(options, name) as queue:
         results = {job_id: queue.revive(job_id) for job_id in ids or [job.id for job in queue.dead()]}
     _count(options, "retried", sum(results.values()))
-    if missing := [job_id for job_id in ids if not results[job_id]]:
-        output.problem(f"coord queue: no such dead job: {', '.join(missing)}")
+    if missing := [job_id for job_id, revived in results.items() if not revived]:
+        output.problem(f"coord queue: no such dead job, or its unique key is in use: {', '.join(missing)}")
+        sys.exit(1)
+
+
+@app.command(example="coord queue discard mail 48de621ff02a28d2-2-000001")
+@_name_argument
+@click.argument("ids", nargs=-1, required=True, help="Ids of jobs.")
+@click.pass_obj
+def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
+    """Delete waiting, delayed or dead jobs. Exit status 1 if one of them is running or does not exist."""
+    with _queue(options, name) as queue:
+        kept = [job_id for job_id in ids if not queue.discard(job_id)]
+    _count(options, "discarded", len(ids) - len(kept))
+    if kept:
+        output.problem(f"coord queue: no such job, or it is running: {', '.join(kept)}")
         sys.exit(1)
 
 

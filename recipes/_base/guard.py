@@ -68,7 +68,8 @@ class GuardBase(Checked):
 
     _released = False
     _loss_cause = ""  # set when a request or the release reveals a loss
-    _expires_at = math.inf  # when the client deletes the key, if the holding time is limited
+    _expires_at = math.inf  # when ownership ends, if the holding time is limited
+    _linger = 0.0  # how much later the client deletes the key
     _max_hold: float | None = None  # the duration with which `extend` restarts that limit
     _value: bytes | None = None  # the value of the key, if it can be handed over
     _interrupted = False  # the holder has been signaled to stop
@@ -195,7 +196,7 @@ class GuardBase(Checked):
     def _expire_at(self, until: float) -> bool:
         """Schedule the client to release ownership at this time. Return False if it has already done so."""
         over = partial(notify_loss, weakref.ref(self))
-        limited = all(self._backend.limit(each.ticket, until, over) for each in self._ownerships())
+        limited = all(self._backend.limit(each.ticket, until + self._linger, over) for each in self._ownerships())
         self._expires_at = until if limited else min(until, self._expires_at)
         return limited
 

@@ -108,8 +108,8 @@ class Retrier:
         while found is None or found.value != value:
             _, found = await self.swap(key, found, value)
 
-    async def claim(self, ticket: Ticket, request: Txn) -> TxnResult:
-        """Commit a transaction that creates the key of a ticket. See `txn`."""
+    async def claim(self, ticket: Ticket | list[Ticket], request: Txn) -> TxnResult:
+        """Commit a transaction that creates the key of a ticket, or of several. See `txn`."""
         return await self.repeat(lambda deadline: self.backend.claim(ticket, request, deadline=deadline))
 
     async def resolve(

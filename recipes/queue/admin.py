@@ -1,30 +1,48 @@
-"""Requeues and deletes dead jobs, and purges a queue."""
+"""Revives and discards jobs, and purges a queue."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from coord._core.model import TxnResult
-from coord.ops import Delete, Get, Txn, unchanged
+from coord._core.model import KeyValue, TxnResult
+from coord.errors import OutcomeUnknown
+from coord.ops import Delete, Get, Put, Txn, missing, unchanged
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes.queue.listing import BATCH, read_contents
+from coord.recipes.queue.listing import BATCH, locate_job, read_contents
 from coord.recipes.queue.requeue import Requeuer
-from coord.recipes.queue.storage import Content, QueueKeys, parse_content, parse_entry, parse_stored
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_entry, parse_stored
 
 
-async def remove_dead(requeuer: Requeuer, job: str, retrier: Retrier, *, revive: bool) -> bool:
-    """Requeue or delete a dead job. Return False if there is no such job."""
+async def revive_job(requeuer: Requeuer, job: str, retrier: Retrier) -> bool:
+    """Requeue a dead job. Return False if there is no such job, or another one holds its unique key."""
     keys = requeuer.keys
-    found = await retrier.txn(Txn(then=(Get(keys.dead + job.encode()), Get(keys.job_key(job)))))
-    item, stored = found.range(0).first, found.range(1).first
+    item = (await retrier.read(Get(keys.dead + job.encode()))).first
     if item is None or (parsed := parse_entry(item.value)) is None:
         return False
-    content = parse_content(b"" if stored is None else stored.value)
-    entry = parsed[0]._replace(attempts=0, interruptions=0)
-    ops = requeuer.return_ops(entry) if revive else keys.delete_job(entry, content)
-    result, repeated = await retrier.resolve(Txn((unchanged(item.key, item),), (Delete(item.key), *ops)))
-    return result.succeeded or repeated
+    entry = parsed[0]._replace(attempts=0, interruptions=0, losses=0)
+    compares, then = [unchanged(item.key, item)], [Delete(item.key), *requeuer.return_ops(entry)]
+    if entry.unique:
+        compares.append(missing(keys.unique_key(entry)))
+        then.append(Put(keys.unique_key(entry), job.encode()))
+    result, repeated = await retrier.resolve(Txn(tuple(compares), tuple(then), (Get(item.key),)))
+    return result.succeeded or (repeated and result.range(0).first != item)
+
+
+async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
+    """Delete a job. Return False if there is no such job, or a consumer holds it."""
+    while True:  # until the job stays where it was found
+        item, leases = await locate_job(keys, job, retrier)
+        if item is None or job.encode() in leases or (entry := parse_stored(keys, item)) is None:
+            return False
+        request = _deletion(keys, item, entry, await read_contents(keys, [entry], retrier))
+        result, repeated = await retrier.resolve(request._replace(otherwise=(Get(keys.job_key(job), count_only=True),)))
+        if result.succeeded:
+            return True
+        if repeated and not result.range(0).count:
+            if item.key.startswith(keys.dead):
+                return True
+            raise OutcomeUnknown(f"job {job!r} is gone, but a response was lost, and a consumer may have processed it")
 
 
 async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> int:
@@ -38,13 +56,13 @@ async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrie
             start, remaining = items[-1].key + b"\0", remaining - len(items)
             jobs = [(item, entry) for item in items if (entry := parse_stored(keys, item)) is not None]
             contents = await read_contents(keys, [entry for _, entry in jobs], retrier)
-            deletes = tuple(
-                Txn(
-                    (unchanged(item.key, item),),
-                    (Delete(item.key), *keys.delete_job(entry, contents.get(entry.job, Content(b"", {})))),
-                )
-                for item, entry in jobs
-            )
+            deletes = tuple(_deletion(keys, item, entry, contents) for item, entry in jobs)
             result = await retrier.txn(Txn(then=deletes))
             deleted += sum(isinstance(each, TxnResult) and each.succeeded for each in result.results)
     return deleted
+
+
+def _deletion(keys: QueueKeys, item: KeyValue, entry: QueueEntry, contents: Mapping[str, Content]) -> Txn:
+    """Return the transaction that deletes a job unless its key `item` has changed."""
+    content = contents.get(entry.job, Content(b"", {}))
+    return Txn((unchanged(item.key, item),), (Delete(item.key), *keys.delete_job(entry, content)))

@@ -45,6 +45,11 @@ class Backoff:
             return self._option
         return jittered(exponential_delay(attempts, FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS))
 
+    def jittered_delay(self, attempts: int) -> float:
+        """Like `delay`, but with jitter whatever the option, for jobs that failed together."""
+        delay = self.delay(attempts, None)
+        return delay if self._option is None else jittered(delay)
+
 
 def _delay_function(option: DelayFunction | wait_base) -> DelayFunction:
     from tenacity.wait import wait_base  # deferred: tenacity imports Tornado if that is installed

@@ -6,10 +6,14 @@ cannot acknowledge it while another consumer is working on it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import compress
+from typing import NamedTuple
 
 from coord._core.backend import Backend
-from coord.errors import LeaseLost, OutcomeUnknown
+from coord._core.model import TxnResult
+from coord.errors import LeaseLost
 from coord.ops import Delete, Get, Op, Txn
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.retry import Retrier
@@ -23,13 +27,11 @@ from coord.recipes.queue.storage import Content, QueueEntry
 class Claim:
     """A job that a consumer has taken.
 
-    `ack`, `nack` and `interrupt` return False if the job had already been lost. They may be called again after
-    `CallTimeout` or `OutcomeUnknown`.
-
     Attributes:
         ownership: The key of the claim and its fencing token.
         entry: The job's position, with the current attempt counted.
         content: The job's payload.
+        unconfirmed: The `Settlement.deletes` of requests whose outcome is unknown.
     """
 
     backend: Backend
@@ -37,41 +39,71 @@ class Claim:
     ownership: Ownership
     entry: QueueEntry
     content: Content
-    _unconfirmed: set[bool] = field(default_factory=set)  # the `deletes` of requests whose outcome is unknown
+    unconfirmed: set[bool] = field(default_factory=set)
 
-    async def ack(self, deadline: float | None) -> bool:
-        """Delete the job."""
-        return await self._settle(self.requeuer.keys.delete_job(self.entry, self.content), deadline, deletes=True)
+    def ack(self) -> Settlement:
+        """Return the settlement that deletes the job."""
+        return self._settlement(self.requeuer.keys.delete_job(self.entry, self.content), deletes=True)
 
-    async def nack(self, failure: JobFailure, delay: float, deadline: float | None) -> bool:
-        """Record a failure, and requeue the job after `delay` seconds or mark it as dead."""
-        return await self._settle(self.requeuer.nack_ops(self.entry, failure, delay), deadline)
+    def nack(self, failure: JobFailure, delay: float | None) -> Settlement:
+        """Return the settlement that records a failure. See `Requeuer.fail_ops`."""
+        return self._settlement(self.requeuer.nack_ops(self.entry, failure, delay))
 
-    async def interrupt(self, deadline: float | None) -> bool:
-        """Requeue the job, and count this delivery as an interruption instead of an attempt."""
+    def interrupt(self) -> Settlement:
+        """Return the settlement that requeues the job, and counts an interruption instead of an attempt."""
         entry = self.entry._replace(attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)
-        return await self._settle(self.requeuer.return_ops(entry), deadline)
+        return self._settlement(self.requeuer.return_ops(entry))
 
-    async def _settle(self, ops: tuple[Op, ...], deadline: float | None, *, deletes: bool = False) -> bool:
+    def _settlement(self, ops: tuple[Op, ...], *, deletes: bool = False) -> Settlement:
         ticket, keys = self.ownership.ticket, self.requeuer.keys
         request = Txn(
             (owns(ticket.key, self.ownership.fence),),
             (Delete(ticket.key), Delete(keys.taken_key(self.entry.job)), *ops),
             (Get(keys.job_key(self.entry.job), keys_only=True),),
         )
-        sent = self.backend.now()
-        self.backend.unverify(ticket)
-        try:
-            result, repeated = await Retrier(self.backend, deadline, ticket.session).resolve(request)
-        except LeaseLost:
-            return False
-        except OutcomeUnknown:
-            self._unconfirmed.add(deletes)
-            raise
+        return Settlement(self, request, deletes)
+
+
+class Settlement(NamedTuple):
+    """The transaction that ends a claim, and whether it deletes the job."""
+
+    claim: Claim
+    request: Txn
+    deletes: bool
+
+    def was_applied(self, result: TxnResult) -> bool:
+        """Return whether this request, or an earlier one whose response was lost, has settled the job."""
         # If the claim is gone after a lost response, an ack has succeeded only if the content is gone too. A nack has
         # succeeded either way, because a job without a claim is requeued.
-        repeated = repeated or deletes in self._unconfirmed
-        settled = result.succeeded or (repeated and not (deletes and result.range(0).items))
-        if settled:
-            self.backend.spent(ticket, sent=sent)
-        return settled
+        repeated = self.deletes in self.claim.unconfirmed
+        return result.succeeded or (repeated and not (self.deletes and result.range(0).items))
+
+
+async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bool]:
+    """End claims of one queue and session together. The result is False for each job that had already been lost.
+
+    Raises:
+        CallTimeout, OutcomeUnknown: If the server is unreachable. The call can be retried.
+    """
+    first, tickets = batch[0].claim, [each.claim.ownership.ticket for each in batch]
+    backend, retrier = first.backend, Retrier(first.backend, deadline, tickets[0].session)
+
+    async def send(request: Txn) -> TxnResult:
+        try:
+            return (await retrier.resolve(request))[0]
+        finally:
+            if retrier.in_doubt:
+                for each in batch:
+                    each.claim.unconfirmed.add(each.deletes)
+
+    sent = backend.now()
+    for ticket in tickets:
+        backend.unverify(ticket)
+    try:
+        results = await first.requeuer.batcher.commit([each.request for each in batch], send)
+    except LeaseLost:
+        return [False] * len(batch)
+    settled = [each.was_applied(result) for each, result in zip(batch, results, strict=True)]
+    for ticket in compress(tickets, settled):
+        backend.spent(ticket, sent=sent)
+    return settled

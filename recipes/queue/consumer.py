@@ -1,8 +1,8 @@
 """Takes jobs from a queue.
 
-One transaction takes the first job and creates a claim on the consumer's lease. If there is no job, the consumer joins
-a wait queue, like the waiters of a lock. Only the first waiter watches for jobs, so a new job wakes one consumer no
-matter how many are idle. The others only check now and then that the first one is not stuck.
+One request takes the first jobs and creates their claims on the consumer's lease. If there is no job, the consumer
+joins a wait queue, like the waiters of a lock. Only the first waiter watches for jobs, so a new job wakes one consumer
+no matter how many are idle. The others only check now and then that the first one is not stuck.
 """
 
 from __future__ import annotations
@@ -10,29 +10,30 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Final, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
-from coord._core.model import EventKind, KeyValue, TxnResult, WatchBatch, WatchEvent
+from coord._core.model import EventKind, TxnResult, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, Compacted, CoordError, WaitTimeout
 from coord.ops import Delete, Get, Txn
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Ownership, PositionLost, Turn, with_session
+from coord.recipes._base.wait_queue import Ownership, Turn, with_session
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.cursor import Cursor
 from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
 from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.standby import Standby
-from coord.recipes.queue.storage import QueueEntry, parse_content, parse_entry, parse_ready
+from coord.recipes.queue.storage import parse_content, parse_ready
 
 logger = logging.getLogger("coord.queue")
 J = TypeVar("J")
 
 UNDO_SECONDS: Final = 1.0
-"""How long a `take` that has timed out or was interrupted may spend on undoing its claim."""
+"""How long a `take` that has timed out or was interrupted may spend on undoing its claims."""
 
 DUE_MARGIN_SECONDS: Final = 0.001
 """Added to the wait for a delayed job, because due times are stored in whole milliseconds."""
@@ -57,40 +58,42 @@ class Consumer:
         self._standby = Standby(backend, head, requeuer)
         self._idle_cursors: list[Cursor] = []
 
-    async def take(self, options: AcquireOptions, make_job: Callable[[Claim], J]) -> J:
-        """Take the first job, waiting if necessary, and return ``make_job(claim)``.
+    async def take(self, options: AcquireOptions, make_job: Callable[[Claim], J], most: int = 1) -> list[J]:
+        """Take up to `most` jobs, waiting for the first if necessary, and return ``make_job(claim)`` for each.
 
-        The result owns the claim: the job is requeued if the result is garbage-collected. If this method raises, no job
-        remains claimed.
+        Each result owns its claim: the job is requeued if the result is garbage-collected. If this method raises, no
+        job remains claimed.
 
         Raises:
             WaitTimeout, CallTimeout: If no job was taken in time.
         """
-        return await with_session(self._backend, options, lambda session: self._take_with(session, options, make_job))
+        count = min(most, self._head.batcher.limit)
+        return await with_session(self._backend, options, partial(self._take_with, options, make_job, count))
 
-    async def _take_with(self, session: Session, options: AcquireOptions, make_job: Callable[[Claim], J]) -> J:
+    async def _take_with(
+        self, options: AcquireOptions, make_job: Callable[[Claim], J], count: int, session: Session
+    ) -> list[J]:
         retrier, cursor = options.retrier(self._backend, session), self._cursor(session)
-        ticket = self._backend.ticket(session, self._keys.claims)
         try:
             page = cursor.page if cursor.is_fresh(self._backend.now()) else None
-            claim = await self._take_available(ticket, cursor, page, retrier)
-            if not isinstance(claim, Claim):
+            claims = await self._take_available(count, cursor, page, retrier)
+            if isinstance(claims, HeadPage):
                 if not options.wait:
                     raise WaitTimeout("the call would block")
-                claim = await self._wait_for_job(ticket, cursor, options, retrier)
+                claims = await self._wait_for_jobs(count, cursor, options, retrier)
             session.check()
-            job = make_job(claim)
-            self._backend.hold(ticket, job)
+            jobs = [make_job(claim) for claim in claims]
+            for claim, job in zip(claims, jobs, strict=True):
+                self._backend.hold(claim.ownership.ticket, job)
         except BaseException:
             try:
-                if cursor.pending is not None:
-                    await self._undo_claim(ticket, cursor.pending)
+                await self._undo_claims(cursor.pending)
             finally:
-                await self._backend.withdraw(ticket)
+                await self._backend.withdraw(*cursor.pending)
             raise
-        cursor.pending = None
+        cursor.pending.clear()
         self._idle_cursors.append(cursor)
-        return job
+        return jobs
 
     def _cursor(self, session: Session) -> Cursor:
         """Return the cursor of the latest take, or a new one. Concurrent calls act as separate consumers."""
@@ -102,23 +105,24 @@ class Consumer:
             if cursor.is_current(session, self._backend.now()):
                 return cursor
 
-    async def _undo_claim(self, ticket: Ticket, job: ReadyJob) -> None:
-        """Requeue the job that a failed `take` may have claimed. Only deleting the claim would count an attempt."""
+    async def _undo_claims(self, pending: dict[Ticket, ReadyJob]) -> None:
+        """Requeue the jobs that a failed `take` may have claimed. Only deleting the claims would count an attempt."""
+        requests = [self._head.undo_txn(ticket.key, job) for ticket, job in pending.items()]
         try:
-            await Retrier(self._lasting, self._backend.now() + UNDO_SECONDS).txn(self._head.undo_txn(ticket.key, job))
+            await self._head.batcher.commit(requests, Retrier(self._lasting, self._backend.now() + UNDO_SECONDS).txn)
         except CoordError as error:
             logger.debug("a failed take from queue %r may count as an attempt: %r", self._keys.queue, error)
 
     async def _take_available(
-        self, ticket: Ticket, cursor: Cursor, page: HeadPage | None, retrier: Retrier
-    ) -> Claim | HeadPage:
-        """Take the first job, starting from a possibly stale page. Return the current page if there is no job.
+        self, count: int, cursor: Cursor, page: HeadPage | None, retrier: Retrier
+    ) -> list[Claim] | HeadPage:
+        """Take the first jobs, starting from a possibly stale page. Return the current page if there is no job.
 
         Each call makes at most one batch of due jobs ready before it takes one. Moving all of them would time out when
         thousands are due at midnight, and moving them only when nothing else is ready would starve them.
         """
-        if page is None or not page.first_jobs or not page.gate_open:
-            page = await self._head.read(retrier)
+        if page is None or not page.first_jobs or not page.gate_open or (page.more and len(page.first_jobs) < count):
+            page = await self._head.read(retrier, count)
         moved = False
         while True:
             if self._requeuer.has_orphans(page):
@@ -130,68 +134,67 @@ class Consumer:
             elif page.gate_can_open:
                 page = await self._head.open_gate(page, retrier)
             elif not page.first_jobs:
-                page = await self._head.read(retrier)
-            elif isinstance(result := await self._try_claim(ticket, cursor, page, retrier), Claim):
-                return result
-            else:
+                page = await self._head.read(retrier, count)
+            elif isinstance(result := await self._try_claim(count, cursor, page, retrier), HeadPage):
                 page = result
+            else:
+                return result
 
-    async def _try_claim(self, ticket: Ticket, cursor: Cursor, page: HeadPage, retrier: Retrier) -> Claim | HeadPage:
-        """Claim one of the first jobs of a page. If that fails, return a page with the current jobs."""
-        position = cursor.choose(page, ticket.key, self._backend.now())
-        job = cursor.pending = page.first_jobs[position]
-        request = self._head.take_txn(ticket.key, ticket.session.lease, page, job)
-        if contended := cursor.spread > 1:  # jobs in the response save a request, but only if the claim fails
-            request = request._replace(otherwise=(*request.otherwise, self._head.read_jobs()))
-        result = await retrier.claim(ticket, request)
-        if result.succeeded:
-            cursor.won(page, position)
-            content = result.range(len(result.results) - 1).first
-            return await self._claim(Ownership(ticket, result.header.revision), job.taken, content, retrier)
-        if (claim := await self._recover_claim(ticket, result, retrier)) is not None:
-            cursor.page = None
-            return claim
-        cursor.pending = None
-        if not result.range(1).count:
+    async def _try_claim(self, count: int, cursor: Cursor, page: HeadPage, retrier: Retrier) -> list[Claim] | HeadPage:
+        """Claim some of the first jobs of a page. If all claims fail, return a page with the current jobs."""
+        session, head, sent = cursor.session, self._head, self._backend.now()
+        tickets = [self._backend.ticket(session, self._keys.claims) for _ in page.first_jobs[:count]]
+        position = cursor.choose(page, count, tickets[0].key, sent)
+        cursor.pending = dict(zip(tickets, page.first_jobs[position:], strict=False))
+        requests = [head.take_txn(ticket.key, session.lease, page, job) for ticket, job in cursor.pending.items()]
+        if contended := cursor.spread > 1:  # jobs in the response save a request, but only if the last claim fails
+            read_jobs = head.read_jobs(head.page_size_for(count))
+            requests[-1] = requests[-1]._replace(otherwise=(*requests[-1].otherwise, read_jobs))
+        results = await head.batcher.commit(requests, partial(retrier.claim, tickets))
+        claims: list[Claim] = []
+        for ticket, result in zip(tickets, results, strict=True):
+            if (claim := await self._claim(ticket, cursor.pending[ticket], result, retrier)) is not None:
+                claims.append(claim)
+            else:
+                self._backend.spent(ticket, sent=sent)
+                del cursor.pending[ticket]
+        if gone := any(not (each.succeeded or each.range(0).items or each.range(1).count) for each in results):
             cursor.lost(page)
-            if contended:
-                # Store it first. `choose` would otherwise treat it as a complete read and reset the page's age.
-                page = cursor.page = self._head.with_jobs(page, result)
-                if page.first_jobs:
-                    return page
-        return await self._head.read(retrier)
+        if gone and contended and not results[-1].succeeded:
+            # `choose` would treat a page that is not the cursor's as a complete read, and reset its age.
+            cursor.page = head.with_jobs(page, results[-1])
+        elif len(claims) == len(tickets):
+            cursor.won(page, position, count)
+        else:
+            cursor.page = None
+        return claims or (cursor.page if cursor.page and cursor.page.first_jobs else await head.read(retrier, count))
 
-    async def _recover_claim(self, ticket: Ticket, result: TxnResult, retrier: Retrier) -> Claim | None:
-        """Return the claim that an earlier request created, if its response was lost."""
-        if (key := result.range(0).first) is None:
+    async def _claim(self, ticket: Ticket, job: ReadyJob, result: TxnResult, retrier: Retrier) -> Claim | None:
+        """Return the claim that `take_txn` has created, possibly in an earlier request whose response was lost."""
+        entry, keys = job.taken, self._keys
+        if result.succeeded:
+            fence, content = result.header.revision, result.range(-1).first
+        elif (earlier := result.range(0).first) is not None:
+            fence, content = earlier.create_revision, (await retrier.read(Get(keys.job_key(entry.job)))).first
+        else:
             return None
-        job = key.value.decode("utf-8", "replace")
-        found = await retrier.txn(Txn(then=(Get(self._keys.taken_key(job)), Get(self._keys.job_key(job)))))
-        stored = found.range(0).first
-        parsed = None if stored is None else parse_entry(stored.value)
-        entry = QueueEntry(job) if parsed is None else parsed[0]
-        return await self._claim(Ownership(ticket, key.create_revision), entry, found.range(1).first, retrier)
-
-    async def _claim(
-        self, ownership: Ownership, entry: QueueEntry, content: KeyValue | None, retrier: Retrier
-    ) -> Claim:
         if content is not None:
-            return Claim(self._lasting, self._requeuer, ownership, entry, parse_content(content.value))
-        logger.warning("removing job %r from queue %r because it has no content", entry.job, self._keys.queue)
-        still_claimed = owns(ownership.ticket.key, ownership.fence)
-        await retrier.txn(
-            Txn((still_claimed,), (Delete(self._keys.taken_key(entry.job)), Delete(ownership.ticket.key)))
-        )
-        raise PositionLost
+            return Claim(self._lasting, self._requeuer, Ownership(ticket, fence), entry, parse_content(content.value))
+        logger.warning("removing job %r from queue %r because it has no content", entry.job, keys.queue)
+        remove = (Delete(keys.taken_key(entry.job)), Delete(ticket.key), *keys.free_unique(entry))
+        await retrier.txn(Txn((owns(ticket.key, fence),), remove))
+        return None
 
-    async def _wait_for_job(self, ticket: Ticket, cursor: Cursor, options: AcquireOptions, retrier: Retrier) -> Claim:
+    async def _wait_for_jobs(
+        self, count: int, cursor: Cursor, options: AcquireOptions, retrier: Retrier
+    ) -> list[Claim]:
         """Wait to become the first idle consumer, then wait for a job."""
-        turn = await self._standby.take_with(ticket.session, b"", options, Turn)
+        turn = await self._standby.take_with(cursor.session, b"", options, Turn)
         try:
-            result = await self._take_available(ticket, cursor, None, retrier)
-            while not isinstance(result, Claim):
+            result = await self._take_available(count, cursor, None, retrier)
+            while isinstance(result, HeadPage):
                 page = await self._wait_for_change(result, retrier)
-                result = await self._take_available(ticket, cursor, page, retrier)
+                result = await self._take_available(count, cursor, page, retrier)
             return result
         finally:
             await self._backend.withdraw(turn.ownership.ticket)

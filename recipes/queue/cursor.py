@@ -1,26 +1,26 @@
 """What a consumer remembers between takes, and how it chooses the next job.
 
-A consumer works through a cached page in order, one job per transaction. Consumers that all go for the first job would
-mostly conflict, so one that has lost a race chooses at random among the first jobs of the highest priority. Each
-lost race makes the choice four times as wide, and it narrows again when the conflicts stop.
+A consumer works through a cached page in order, one batch of adjacent jobs at a time. Consumers that all go for the
+first batch would mostly conflict, so one that has lost a race chooses at random among the first batches of the highest
+priority. Each lost race makes the choice four times as wide, and it narrows again when the conflicts stop.
 """
 
 from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final
 
-from coord._core.backend import Session
+from coord._core.backend import Session, Ticket
 from coord.recipes.queue.head import HeadPage, ReadyJob
 
 MAX_PAGE_AGE: Final = 0.5
 """Seconds for which a page is reused. It does not show jobs that have been delayed or orphaned since."""
 
 MAX_SPREAD: Final = 32
-"""The most jobs that a consumer chooses among."""
+"""The most batches that a consumer chooses among."""
 
 WINS_TO_NARROW: Final = 8
 """After this many takes without a conflict, the choice is halved."""
@@ -36,14 +36,14 @@ class Cursor:
     Attributes:
         session: The session during which the page was read.
         page: The latest page, without the jobs that were taken from it.
-        spread: The number of jobs to choose among.
-        pending: The job that the current call has claimed, or may have claimed.
+        spread: The number of batches to choose among.
+        pending: The jobs that the current call has claimed, or may have claimed.
     """
 
     session: Session
     page: HeadPage | None = None
     spread: int = 1
-    pending: ReadyJob | None = None
+    pending: dict[Ticket, ReadyJob] = field(default_factory=dict)
     _read_at: float = 0.0
     _used_at: float = 0.0
     _wins: int = 0
@@ -59,8 +59,8 @@ class Cursor:
         """Return whether the page may still be used."""
         return now - self._read_at <= MAX_PAGE_AGE
 
-    def choose(self, page: HeadPage, seed: bytes, now: float) -> int:
-        """Return the position of the job to claim. `seed` must differ between consumers."""
+    def choose(self, page: HeadPage, count: int, seed: bytes, now: float) -> int:
+        """Return the position of the first of `count` jobs to claim. `seed` must differ between consumers."""
         self._used_at = now
         if page is not self.page:
             self._read_at = now
@@ -69,12 +69,12 @@ class Cursor:
             return 0
         self._random = self._random or random.Random(seed)
         peers = bisect_right(page.first_jobs, first.entry.priority, key=attrgetter("entry.priority"))
-        return self._random.randrange(min(peers, self.spread))
+        return self._random.randrange(max(1, min(peers - count + 1, self.spread * count)))
 
-    def won(self, page: HeadPage, position: int) -> None:
-        """Record that the job at `position` was claimed."""
+    def won(self, page: HeadPage, position: int, count: int) -> None:
+        """Record that the `count` jobs at `position` were claimed."""
         jobs = page.first_jobs
-        self.page = page._replace(first_jobs=jobs[:position] + jobs[position + 1 :])
+        self.page = page._replace(first_jobs=jobs[:position] + jobs[position + count :])
         if position:
             self._skips = self._skips + 1 if jobs[0] == self._skipped else 1
             self._skipped = jobs[0]
@@ -83,7 +83,7 @@ class Cursor:
             self.spread, self._wins = max(1, self.spread // 2), 0
 
     def lost(self, page: HeadPage) -> None:
-        """Record that the chosen job was gone.
+        """Record that a chosen job was gone.
 
         On a cached page, that alone is no sign of a race: the job may have been purged or taken long ago.
         """

@@ -1,4 +1,4 @@
-"""Finds the first jobs of a queue and claims one of them.
+"""Finds the first jobs of a queue and claims them.
 
 A ready job has the key ``ready/<priority>/<revision>-<id>``; the part after ``ready/`` is its *slot*. Jobs are
 delivered by their *order*, the revision at which they became ready. A transaction cannot know its own revision, so the
@@ -25,6 +25,7 @@ from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.batch import Batcher
 from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate
 from coord.recipes.queue.storage import QueueEntry, QueueKeys, parse_ready
 
@@ -81,7 +82,8 @@ class QueueHead:
 
     Attributes:
         gate_keys: The gate, and the key of the task that opens it, if any.
-        page_size: Ready jobs per page.
+        batcher: Combines the transactions that claim or settle jobs.
+        page_size: Ready jobs per page, for a consumer that takes one at a time.
         batch_size: Jobs that one transaction enqueues or makes ready. This is half a page, because such jobs
             share their order, and are known to come first only if the page also shows a job of the next batch.
     """
@@ -91,6 +93,7 @@ class QueueHead:
 
     def __init__(self, keys: QueueKeys, gate: QueueGate | None = None) -> None:
         self.keys: Final = keys
+        self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
         self._host = socket.gethostname()
         self.gate_keys: Final = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
@@ -105,6 +108,10 @@ class QueueHead:
     def read_ops(self, limit: int = 0) -> tuple[Op, ...]:
         """Return the operations that read a page. `parse_page` expects them at the end of a transaction."""
         return (self.read_jobs(limit), *self._read_state)
+
+    def page_size_for(self, count: int) -> int:
+        """Return the size of a page that lasts for several takes of `count` jobs."""
+        return self.page_size + 4 * (count - 1)
 
     def read_jobs(self, limit: int = 0) -> Get:
         """Return the operation that reads only the jobs of a page."""
@@ -140,9 +147,9 @@ class QueueHead:
             gate_can_open=state == CLOSED and condition_met,
         )
 
-    async def read(self, retrier: Retrier) -> HeadPage:
-        """Read a page that is large enough to determine the first job."""
-        limit = 0
+    async def read(self, retrier: Retrier, count: int = 1) -> HeadPage:
+        """Read a page for takes of `count` jobs. It is large enough to determine the first one."""
+        limit = self.page_size_for(count)
         while True:
             page = self.parse_page(await retrier.txn(Txn(then=self.read_ops(limit))))
             if page.first_jobs or not page.more:
@@ -199,7 +206,7 @@ class QueueHead:
         return Txn((claimed,), (*revert, Put(keys.returned)), (Put(keys.returned),))
 
 
-@lru_cache(maxsize=256)  # the pages that competing consumers read after each conflict mostly overlap
+@lru_cache(maxsize=1024)  # the pages that competing consumers read after each conflict mostly overlap
 def _ready_job(keys: QueueKeys, item: KeyValue) -> ReadyJob | None:
     entry = parse_ready(keys, item)
     return None if entry is None else ReadyJob(entry, item.create_revision)

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT
-from coord.errors import CoordError, JobLost, LeaseLost
+from coord.errors import CoordError, JobLost, LeaseLost, UsageError
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.failures import SHUTDOWN
 from coord.recipes._base.guard import ENDED, AsyncGuard, GuardBase
-from coord.recipes.queue.backoff import Backoff
-from coord.recipes.queue.claim import Claim
+from coord.recipes.queue.claim import Claim, Settlement, settle
 from coord.recipes.queue.failure import new_failure
 
 if TYPE_CHECKING:
@@ -47,17 +46,14 @@ class JobBase(GuardBase, Generic[ItemT]):
     _loss_type: ClassVar[type[LeaseLost]] = JobLost
     _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
+    _on_extend: Callable[[], None] | None = None  # wakes the worker that enforces the visibility timeout
+
     def __init__(
-        self,
-        claim: Claim,
-        visibility_timeout: float | None,
-        backoff: Backoff,
-        on_lost: Callable[[Any], object] | None = None,
+        self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self.id, self.attempts, self.priority = claim.entry.job, claim.entry.attempts, claim.entry.priority
         self.value, self.put_at = claim.content.value, claim.content.put_at
         self._claim = claim
-        self._backoff = backoff
         self._max_hold = visibility_timeout
         super().__init__(claim.backend, claim.requeuer.keys.queue, claim.ownership, on_lost)
 
@@ -86,27 +82,42 @@ class JobBase(GuardBase, Generic[ItemT]):
             NotOwner: If the job has already been acknowledged or requeued.
         """
         self._extend(visibility_timeout, "visibility_timeout")
+        if self._on_extend is not None:
+            self._on_extend()
 
     def _loss(self) -> LeaseLost:
         text = f"job {self.id!r} in queue {self.name!r} was lost: {self.cause}"
         return JobLost(text, cause=self.cause, lease=self.lease, name=self.name, job=self.id, attempts=self.attempts)
 
     async def _ack(self, timeout: Timeout) -> None:
-        self.check()
-        self._settled(await self._claim.ack(call_deadline(self._backend, timeout)), "done")
+        await self._settle(self._claim.ack(), timeout)
 
-    async def _nack(self, delay: Duration | None, cause: BaseException | str, timeout: Timeout) -> None:
-        self.check()
-        error = cause if isinstance(cause, BaseException) else None
-        wait = self._backoff.delay(self.attempts, error) if delay is None else seconds(delay, "delay")
-        failure, deadline = new_failure(self.attempts, cause), call_deadline(self._backend, timeout)
-        self._settled(await self._claim.nack(failure, wait, deadline), "returned")
+    async def _nack(self, delay: Duration | None, reason: str, timeout: Timeout, *, retry: bool = True) -> None:
+        if not retry and delay is not None:
+            raise UsageError("delay cannot be combined with retry=False")
+        wait = None if not retry else self._backoff(None) if delay is None else seconds(delay, "delay")
+        await self._settle(self._claim.nack(new_failure(self.attempts, reason), wait), timeout)
 
-    def _settled(self, succeeded: bool, outcome: str) -> None:
-        if not succeeded:
+    def _backoff(self, error: BaseException | None) -> float:
+        return self._claim.requeuer.backoff.delay(self.attempts, error)
+
+    def _outcome(self, error: BaseException | None) -> Settlement:
+        """Return the settlement for a block or a handler that has ended, with or without an error."""
+        if error is None:
+            return self._claim.ack()
+        if _is_interruption(error) and self._claim.entry.interruptions < FREE_INTERRUPTIONS:
+            return self._claim.interrupt()
+        return self._claim.nack(new_failure(self.attempts, error), self._backoff(error))
+
+    async def _settle(self, settlement: Settlement, timeout: Timeout) -> None:
+        self.check()
+        if not all(await settle([settlement], call_deadline(self._backend, timeout))):
             self._mark_lost()
             raise self._loss()
-        self._finish(outcome)
+        self._settled(settlement)
+
+    def _settled(self, settlement: Settlement) -> None:
+        self._finish("done" if settlement.deletes else "returned")
 
     async def _leave(self, error: BaseException | None) -> None:
         """Acknowledge the job, or requeue it if the block raised. Either way it is no longer held afterwards."""
@@ -115,15 +126,9 @@ class JobBase(GuardBase, Generic[ItemT]):
                 await self._ack(DEFAULT)
             elif error is not None and self.state not in ENDED:
                 with contextlib.suppress(CoordError):  # prefer the block's exception; releasing also requeues
-                    await self._fail(error)
+                    await self._settle(self._outcome(error), DEFAULT)
         finally:
             await self._release()
-
-    async def _fail(self, error: BaseException) -> None:
-        if _is_interruption(error) and self._claim.entry.interruptions < FREE_INTERRUPTIONS:
-            self._settled(await self._claim.interrupt(call_deadline(self._backend, DEFAULT)), "returned")
-        else:
-            await self._nack(None, error, DEFAULT)
 
 
 def _is_interruption(error: BaseException) -> bool:
@@ -140,7 +145,8 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
     immediately and do not count as attempts. A job that is garbage-collected without being acknowledged is requeued,
     with a `RuntimeWarning`.
 
-    A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`.
+    A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`. Its `fence` grows with each delivery, but
+    jobs that a worker took together share one.
     """
 
     async def ack(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -154,16 +160,18 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
         await run_async(self._ack(timeout))
 
     async def nack(
-        self, *, delay: Duration | None = None, reason: str = "rejected", timeout: Timeout = DEFAULT
+        self, *, delay: Duration | None = None, reason: str = "rejected", retry: bool = True, timeout: Timeout = DEFAULT
     ) -> None:
         """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
             delay: How long to wait before redelivering the job. Defaults to the queue's backoff.
             reason: Why the attempt failed; stored with the job's failures.
+            retry: False marks the job as dead immediately, whatever attempts it has left.
             timeout: How long to wait for the server.
 
         Raises:
             JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.
+            UsageError: If `delay` is invalid, or is combined with ``retry=False``.
         """
-        await run_async(self._nack(delay, reason, timeout))
+        await run_async(self._nack(delay, reason, timeout, retry=retry))

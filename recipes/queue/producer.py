@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from coord._core.backend import Backend, Session
-from coord._core.model import KeyValue
+from coord._core.model import KeyValue, TxnResult
 from coord.errors import CoordError, OutcomeUnknown
-from coord.ops import Compare, Delete, Get, Op, Put, Txn, unchanged
+from coord.ops import Compare, Delete, Get, Op, Put, Txn, missing, unchanged
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.receipts import Receipt, ReceiptPool
@@ -44,6 +44,7 @@ class NewJob(NamedTuple):
         due: The Unix time before which the job must not be delivered, if any.
         dedup_key: The quoted deduplication key, if any.
         task_key: The key of the job's task name, if any.
+        unique: The quoted unique key; empty if there is none.
     """
 
     contents: Sequence[Content]
@@ -51,6 +52,7 @@ class NewJob(NamedTuple):
     due: float | None
     dedup_key: bytes | None = None
     task_key: bytes | None = None
+    unique: str = ""
 
 
 def batches(contents: Sequence[Content], most: int) -> Iterator[list[Content]]:
@@ -92,7 +94,7 @@ class Producer:
         self._recent: tuple[Session | None, int, float] = (None, 0, 0.0)
 
     async def put(self, job: NewJob, options: AcquireOptions) -> list[str]:
-        """Enqueue a job or a batch and return the IDs, or the ID of the earlier job with the same deduplication key.
+        """Enqueue a job or a batch and return the IDs, or the ID of the earlier job with one of its keys.
 
         Raises:
             WaitTimeout, CallTimeout: If the job was not enqueued in time.
@@ -105,21 +107,25 @@ class Producer:
     async def _put_bounded(self, session: Session, job: NewJob, options: AcquireOptions) -> list[str]:
         """Wait for free space, then put. Producers take turns, so that they cannot exceed the limit together."""
         retrier = options.retrier(self._backend, session)
-        if job.dedup_key is not None:
-            # A duplicate needs no space, and its original may be the job that fills the queue.
-            original = self._original((await retrier.read(Get(self._keys.dedup_keys + job.dedup_key))).first)
-            if original is not None:
-                return [original]
+        # A duplicate needs no space, and its original may be the job that fills the queue.
+        if original := await self._find_original(job, retrier):
+            return [original]
         if not options.wait:
             # A non-blocking put does not wait for space, but it does wait for its turn.
             await self._wait_for_space(retrier, options)
         turn = await self._waiting.take_with(session, b"", options._replace(wait=True), Turn)
         try:
+            if original := await self._find_original(job, retrier):  # enqueued by a producer that was ahead
+                return [original]
             await self._wait_for_space(retrier, options)
             still_first = owns(turn.ownership.ticket.key, turn.ownership.fence)
             return await self._put(session, job, options, (still_first,))
         finally:
             await self._backend.withdraw(turn.ownership.ticket)
+
+    async def _find_original(self, job: NewJob, retrier: Retrier) -> str | None:
+        reads = self._read_keys(job)
+        return self._original(job, await retrier.txn(Txn(then=reads))) if reads else None
 
     async def _wait_for_space(self, retrier: Retrier, options: AcquireOptions) -> None:
         limit = WaitLimit(options.deadline, options.wait)
@@ -134,7 +140,8 @@ class Producer:
         # IDs decide the order of jobs in one batch or with one due time, so their numbers have a fixed width.
         job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:06x}"
         ids = [f"{job_id}-{n:02x}" for n in range(len(job.contents))] if len(job.contents) > 1 else [job_id]
-        entries = [QueueEntry(each, job.priority, revision if job.due is None else 0, due=due) for each in ids]
+        slot = revision if job.due is None else 0
+        entries = [QueueEntry(each, job.priority, slot, due=due, unique=job.unique) for each in ids]
         expired: KeyValue | None = None  # a stale deduplication key to overwrite
         while True:
             sent_at = self._backend.now()
@@ -149,15 +156,17 @@ class Producer:
             not_applied = receipt.shows_not_applied(result.range(0).first)
             if repeated and not not_applied:
                 raise OutcomeUnknown("the producer's lease expired; the job may or may not have been enqueued")
-            found = None if job.dedup_key is None else result.range(1).first
-            if not not_applied or found is None or found == expired:
+            if not not_applied:
                 raise PositionLost
-            if (original := self._original(found)) is not None:
+            if original := self._original(job, result):
                 # After a retry the receipt is dropped; otherwise a late request could enqueue the job once the key has
                 # expired.
                 if not repeated:
                     self._receipts.idle.append(receipt)
                 return [original]
+            found = None if job.dedup_key is None else result.range(-1).first
+            if found is None or found == expired:
+                raise PositionLost
             expired = found
 
     async def _prepare(self, session: Session, retrier: Retrier) -> tuple[Receipt, int]:
@@ -169,9 +178,17 @@ class Producer:
             return receipt, revision
         return receipt, (result or await retrier.read(probe)).header.revision
 
-    def _original(self, dedup_key: KeyValue | None) -> str | None:
-        """Return the ID of the job that a deduplication key refers to; None if the key is missing or has expired."""
-        found = None if dedup_key is None else _parse_dedup(dedup_key.value)
+    def _read_keys(self, job: NewJob) -> tuple[Get, ...]:
+        """Return the reads of a job's unique key and deduplication key, in this order, if it has them."""
+        reads = (Get(self._keys.unique_keys + job.unique.encode()),) if job.unique else ()
+        return reads if job.dedup_key is None else (*reads, Get(self._keys.dedup_keys + job.dedup_key))
+
+    def _original(self, job: NewJob, result: TxnResult) -> str | None:
+        """Return the ID of the job that `job` duplicates, given a response that ends with `_read_keys`."""
+        if job.unique and (holder := result.range(-1 if job.dedup_key is None else -2).first):
+            return holder.value.decode(errors="replace")
+        stored = None if job.dedup_key is None else result.range(-1).first
+        found = None if stored is None else _parse_dedup(stored.value)
         return None if found is None or found[1] <= milliseconds(self._wall_clock()) else found[0]
 
     def _request(
@@ -182,13 +199,15 @@ class Producer:
         compares: tuple[Compare, ...],
         expired: KeyValue | None,
     ) -> Txn:
-        """Return the transaction that enqueues a job. If it fails, it reads the receipt and the deduplication key."""
+        """Return the transaction that enqueues a job. If it fails, it reads the receipt and the job's keys."""
         keys = self._keys
         then: tuple[Op, ...] = (receipt.increment(),)
         for entry, content in zip(entries, job.contents, strict=True):
             put_entry = keys.put_ready(entry) if job.due is None else keys.put_delayed(entry, job.due)
             then += (Put(keys.job_key(entry.job), content.encode()), put_entry)
-        otherwise: tuple[Op, ...] = (Get(receipt.ticket.key),)
+        if job.unique:
+            compares += (missing(keys.unique_key(entries[0])),)
+            then += (Put(keys.unique_key(entries[0]), entries[0].job.encode()),)
         if job.task_key is not None:
             then += (Put(job.task_key, entries[0].job.encode()),)
         if job.dedup_key is not None:
@@ -200,8 +219,7 @@ class Producer:
                 Put(expiries + b"%016x-%s" % (until, job.dedup_key)),
                 Get(expiries, expiries + b"%016x" % milliseconds(now), limit=EXPIRED_KEYS_PER_PUT),
             )
-            otherwise += (Get(dedup_key),)
-        return Txn((receipt.unchanged, *compares), then, otherwise)
+        return Txn((receipt.unchanged, *compares), then, (Get(receipt.ticket.key), *self._read_keys(job)))
 
     async def _delete_expired(self, expiries: Sequence[KeyValue], retrier: Retrier) -> None:
         """Delete expired deduplication keys. Errors are ignored because the job is already enqueued."""

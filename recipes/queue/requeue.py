@@ -17,6 +17,7 @@ from coord._core.model import KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.failure import JobFailure
 from coord.recipes.queue.head import HeadPage, QueueHead
 from coord.recipes.queue.storage import QueueEntry, parse_entry
@@ -30,34 +31,39 @@ class Requeuer:
     Args:
         head: Reads the head of the queue.
         max_attempts: Number of deliveries after which a job is dead; None for no limit.
+        backoff: How long a failed job waits.
         wall_clock: Returns the Unix time, which is used only for delays.
     """
 
-    def __init__(self, head: QueueHead, max_attempts: int | None, wall_clock: Callable[[], float]) -> None:
+    def __init__(
+        self, head: QueueHead, max_attempts: int | None, backoff: Backoff, wall_clock: Callable[[], float]
+    ) -> None:
         self._head = head
         self.keys: Final = head.keys
+        self.batcher: Final = head.batcher
         self.max_attempts = max_attempts
+        self.backoff = backoff
         self.wall_clock = wall_clock
         self._foreign_count = 0  # keys in the taken range that are not jobs
         name = head.keys.queue
         self._report_foreign = cache(lambda key: logger.warning("key %r in queue %r is not a job", key, name))
 
-    def fail_ops(self, entry: QueueEntry, failure: JobFailure, delay: float) -> tuple[Op, ...]:
-        """Return the operations that record a failed attempt, and requeue the job or mark it as dead.
+    def fail_ops(self, entry: QueueEntry, failure: JobFailure, delay: float | None) -> tuple[Op, ...]:
+        """Return the operations that record a failed attempt, and requeue the job after `delay` seconds.
 
-        If the job becomes ready, the transaction must also write `returned`.
+        The job is dead instead if `delay` is None or this was its last attempt. If it becomes ready, the transaction
+        must also write `returned`.
         """
         keys, entry = self.keys, entry._replace(failures=entry.failures + 1)
-        if self.max_attempts is not None and entry.attempts >= self.max_attempts:
-            move = Put(keys.dead + entry.job.encode(), entry.encode())
-        else:
-            move = keys.put_delayed(entry, self.wall_clock() + delay) if delay else keys.put_ready(entry)
-        return (move, keys.put_failure(entry, failure))
+        record = keys.put_failure(entry, failure)
+        if delay is None or (self.max_attempts is not None and entry.attempts >= self.max_attempts):
+            return (Put(keys.dead + entry.job.encode(), entry.encode()), record, *keys.free_unique(entry))
+        return (keys.put_delayed(entry, self.wall_clock() + delay) if delay else keys.put_ready(entry), record)
 
-    def nack_ops(self, entry: QueueEntry, failure: JobFailure, delay: float) -> tuple[Op, ...]:
+    def nack_ops(self, entry: QueueEntry, failure: JobFailure, delay: float | None) -> tuple[Op, ...]:
         """Return the operations that settle a failed attempt."""
         ops = self.fail_ops(entry, failure, delay)
-        return ops if delay else (*ops, Put(self.keys.returned))
+        return (*ops, Put(self.keys.returned)) if delay == 0 else ops
 
     def return_ops(self, entry: QueueEntry) -> tuple[Op, ...]:
         """Return the operations that make a job ready again, at its original position."""
@@ -92,7 +98,10 @@ class Requeuer:
             if parsed is None or not isinstance(parsed[1].get("by"), str):
                 self._report_foreign(item.key)
             elif (claim := self.keys.claims + b"/" + parsed[1]["by"].encode()) not in claims:
-                requeue = self.fail_ops(parsed[0], self._loss(*parsed), 0)
+                # Without a delay, a job that crashes its process would run beside the same jobs until all are dead.
+                entry = parsed[0]
+                delay = self.backoff.jittered_delay(entry.attempts) if entry.losses else 0
+                requeue = self.fail_ops(entry._replace(losses=entry.losses + 1), self._loss(*parsed), delay)
                 yield Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), *requeue))
 
     def _loss(self, entry: QueueEntry, fields: dict[str, Any]) -> JobFailure:

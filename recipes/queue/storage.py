@@ -16,6 +16,7 @@ from coord.recipes.queue.failure import KEPT_FAILURES, JobFailure
 DEFAULT_PRIORITY: Final = 100
 
 _SLOT: Final = re.compile("([0-9a-f]{2})/([0-9a-f]{16})-(.+)", re.DOTALL)
+_NUMBERS: Final = ("due", "tries", "interruptions", "failures", "losses")
 
 
 class QueueKeys:
@@ -36,6 +37,7 @@ class QueueKeys:
         returned: Rewritten whenever a job is requeued, so that transactions can compare its revision.
         dedup_keys: ``seen/<key>`` maps a deduplication key to its job.
         dedup_expiries: ``fades/<until>-<key>`` indexes the deduplication keys by expiry time.
+        unique_keys: ``unique/<key>`` maps a unique key to its job, until that is finished or dead.
         gate: Whether the queue is open or paused.
     """
 
@@ -57,6 +59,7 @@ class QueueKeys:
         self.returned: Final = self.root + b"returns"
         self.dedup_keys: Final = self.root + b"seen/"
         self.dedup_expiries: Final = self.root + b"fades/"
+        self.unique_keys: Final = self.root + b"unique/"
         self.gate: Final = self.root + b"gate"
 
     def job_key(self, job: str) -> bytes:
@@ -79,6 +82,14 @@ class QueueKeys:
         """Return the key that maps a task name to its job."""
         return self.root + b"tasks/" + quoted("task", task)
 
+    def unique_key(self, entry: QueueEntry) -> bytes:
+        """Return the key that a job with a unique key holds."""
+        return self.unique_keys + entry.unique.encode()
+
+    def free_unique(self, entry: QueueEntry) -> tuple[Op, ...]:
+        """Return the operations that free a job's unique key, unless it has none or another job holds it."""
+        return (_delete_name(self.unique_key(entry), entry),) if entry.unique else ()
+
     def put_ready(self, entry: QueueEntry) -> Put:
         """Return the operation that makes a job ready. The value is empty for a new job."""
         fields = entry.fields
@@ -93,13 +104,12 @@ class QueueKeys:
         return Put(self.delayed + b"%016x-%s" % (milliseconds(due), entry.job.encode()), entry.encode())
 
     def delete_job(self, entry: QueueEntry, content: Content) -> tuple[Op, ...]:
-        """Return the operations that delete a job's content and failures, and its task name unless it was reused."""
-        ops: tuple[Op, ...] = (Delete(self.job_key(entry.job)),)
+        """Return the operations that delete a job's content and failures, and the names that still refer to it."""
+        ops: tuple[Op, ...] = (Delete(self.job_key(entry.job)), *self.free_unique(entry))
         if entry.failures:
             ops += (Delete(*all_of(self.failures_of(entry.job))),)
         if (task := content.metadata.get("named")) and isinstance(task, str):
-            names_this_job = Compare(self.task_key(task), Attribute.VALUE, Relation.EQUAL, entry.job.encode())
-            ops += (Txn((names_this_job,), (Delete(self.task_key(task)),)),)
+            ops += (_delete_name(self.task_key(task), entry),)
         return ops
 
     @none_if_invalid
@@ -107,6 +117,10 @@ class QueueKeys:
         """Return the due time in a delayed job's key, in Unix milliseconds; None for any other key."""
         due, dash, _ = key.removeprefix(self.delayed).partition(b"-")
         return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
+
+
+def _delete_name(key: bytes, entry: QueueEntry) -> Txn:
+    return Txn((Compare(key, Attribute.VALUE, Relation.EQUAL, entry.job.encode()),), (Delete(key),))
 
 
 class QueueEntry(NamedTuple):
@@ -121,6 +135,8 @@ class QueueEntry(NamedTuple):
         attempts: How many times the job has been delivered, not counting `interruptions`.
         interruptions: How many deliveries were interrupted and did not count as attempts.
         failures: How many failures have been recorded. Unlike `attempts`, it is not reset when the job is revived.
+        losses: How many attempts ended with the loss of their consumer.
+        unique: The quoted unique key; empty if there is none.
     """
 
     job: str
@@ -131,6 +147,8 @@ class QueueEntry(NamedTuple):
     attempts: int = 0
     interruptions: int = 0
     failures: int = 0
+    losses: int = 0
+    unique: str = ""
 
     @property
     def slot(self) -> str:
@@ -143,11 +161,15 @@ class QueueEntry(NamedTuple):
         return (self.priority, self.order, self.due, self.job)
 
     @property
-    def fields(self) -> dict[str, int]:
+    def fields(self) -> dict[str, int | str]:
         """The stored fields other than the slot."""
-        fields = {"order": self.order, "due": self.due, "tries": self.attempts}
+        fields: dict[str, int | str] = {"order": self.order, "due": self.due, "tries": self.attempts}
         if self.interruptions or self.failures:
             fields |= {"interruptions": self.interruptions, "failures": self.failures}
+        if self.losses:
+            fields["losses"] = self.losses
+        if self.unique:
+            fields["unique"] = self.unique
         return fields
 
     def encode(self, **extra: Any) -> bytes:
@@ -160,10 +182,11 @@ def _parse(slot: str, fields: dict[str, Any], order: int = 0) -> QueueEntry | No
     if (match := _SLOT.fullmatch(slot)) is None:
         return None
     priority, revision, job = match.groups()
-    if fields == {}:  # a new job
-        return QueueEntry(job, int(priority, 16), int(revision, 16), order)
-    numbers = [int(fields.get(name, 0)) for name in ("due", "tries", "interruptions", "failures")]
-    return QueueEntry(job, int(priority, 16), int(revision, 16), int(fields.get("order") or order), *numbers)
+    position = (job, int(priority, 16), int(revision, 16), int(fields.get("order") or order))
+    if not fields:  # a new job
+        return QueueEntry(*position)
+    due, attempts, interruptions, failures, losses = (int(fields.get(name, 0)) for name in _NUMBERS)
+    return QueueEntry(*position, due, attempts, interruptions, failures, losses, str(fields.get("unique", "")))
 
 
 @none_if_invalid

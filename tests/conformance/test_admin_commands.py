@@ -115,6 +115,12 @@ def test_queue_put(cli, endpoint, prefix):
                 assert (job.id, job.item) == (job_id, item)
 
 
+def test_queue_discard(cli, endpoint, prefix):
+    first, second = (cli("queue", "put", "mail", "x", "--unique-key", "k")[1].strip() for _ in range(2))
+    assert first == second
+    assert cli("queue", "discard", "mail", first, "unknown")[:2] == (1, "discarded 1\n")
+
+
 def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
     hostile = "x\x1b]0;title\x07\x9b2J\r\u202e"
     with coord.connect(endpoint, namespace=prefix) as client:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
+
 import pytest
 
 import coord
+from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, answered, in_thread, until
 
 
@@ -39,9 +43,38 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     with pytest.raises(coord.JobLost):
         job.ack()
     assert again.lost.wait(PATIENCE)
-    with other.queue("mail").take(timeout=PATIENCE) as last:
+    with other.queue("mail", backoff=0).take(timeout=PATIENCE) as last:
         assert last.attempts == 3
         info = mail.job(last.id)
         assert info is not None
         assert [failure.attempt for failure in info.failures] == [1, 2]
     assert not client.range("coord/queues/mail/failures/", prefix=True).items
+
+
+def work_off(client: coord.Client) -> int:
+    """Process 100 jobs, some of which fail once, and return the size of the largest batch."""
+    mail, fences = client.queue("mail", backoff=0), dict[tuple[int, int], int]()
+
+    def handle(job: coord.Job) -> None:
+        fences[job.item, job.attempts] = job.fence
+        if job.item % 10 == 0 and job.attempts == 1:
+            raise KeyError
+
+    for number in range(100):
+        mail.put(number, unique_key=str(number))
+    worker = mail.consume(handle, concurrency=200).start()
+    mail.join(PATIENCE)
+    assert (worker.stop(), worker.error) == (True, None)
+    assert fences.keys() == {(n, 1) for n in range(100)} | {(n, 2) for n in range(0, 100, 10)}
+    assert all(fences[n, 1] < fences[n, 2] for n in range(0, 100, 10))
+    assert not client.range("coord/queues/mail/unique/", prefix=True).items
+    return max(Counter(fences.values()).values())
+
+
+def test_a_worker_claims_its_jobs_together(client: coord.Client) -> None:
+    assert work_off(client) == 64
+
+
+def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., ServerProcess]) -> None:
+    with coord.connect(fresh_server("--max-txn-ops=16").endpoint) as client:
+        assert work_off(client) == 8

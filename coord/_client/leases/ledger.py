@@ -105,9 +105,10 @@ class Ledger:
         ticket.late_until = max(ticket.late_until, ticket.pending_until)
         ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
-    def end_claim(self, ticket: Ticket) -> None:
+    def end_claim(self, *tickets: Ticket) -> None:
         """Record that the last claim got a response or was definitely not applied, so it is no longer in flight."""
-        ticket.pending_until = -math.inf
+        for ticket in tickets:
+            ticket.pending_until = -math.inf
 
     def hold(self, ticket: Ticket, guard: object) -> None:
         """Transfer the ticket to `guard`, which is weakly referenced. Collecting `guard` releases the ticket."""

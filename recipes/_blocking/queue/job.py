@@ -23,7 +23,8 @@ class Job(JobBase[ItemT], Guard):
     immediately and do not count as attempts. A job that is garbage-collected without being acknowledged is requeued,
     with a `RuntimeWarning`.
 
-    A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`.
+    A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`. Its `fence` grows with each delivery, but
+    jobs that a worker took together share one.
     """
 
     def ack(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -36,15 +37,19 @@ class Job(JobBase[ItemT], Guard):
         """
         run_blocking(self._ack(timeout))
 
-    def nack(self, *, delay: Duration | None = None, reason: str = "rejected", timeout: Timeout = DEFAULT) -> None:
+    def nack(
+        self, *, delay: Duration | None = None, reason: str = "rejected", retry: bool = True, timeout: Timeout = DEFAULT
+    ) -> None:
         """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
             delay: How long to wait before redelivering the job. Defaults to the queue's backoff.
             reason: Why the attempt failed; stored with the job's failures.
+            retry: False marks the job as dead immediately, whatever attempts it has left.
             timeout: How long to wait for the server.
 
         Raises:
             JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.
+            UsageError: If `delay` is invalid, or is combined with ``retry=False``.
         """
-        run_blocking(self._nack(delay, reason, timeout))
+        run_blocking(self._nack(delay, reason, timeout, retry=retry))

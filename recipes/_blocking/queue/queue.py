@@ -24,11 +24,13 @@ from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_limit, wait_on
 from coord.recipes._blocking.queue.job import Job
-from coord.recipes.queue.admin import purge_jobs, remove_dead
+from coord.recipes.queue.admin import discard_job, purge_jobs, revive_job
 from coord.recipes.queue.backoff import Backoff
+from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.delivery import Delivery
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
+from coord.recipes.queue.dispatch import Take
 from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.items import ItemModel, encode_item
@@ -56,6 +58,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
         visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
+            A worker then fails the attempt, and replaces a handler that is stuck.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack`. By default the delay doubles
@@ -113,12 +116,11 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         if on_lost is not None:
             check_callback(on_lost, ["job"])
         self._on_lost = on_lost
-        self._backoff = Backoff(backoff)
         self._model = None if model is None else ItemModel(model)
         window = seconds(dedup_window, "dedup_window")
         self._keys = keys = QueueKeys(name)
         self._head = head = QueueHead(keys, gate)
-        self._requeuer = requeuer = Requeuer(head, max_attempts, time.time)
+        self._requeuer = requeuer = Requeuer(head, max_attempts, Backoff(backoff), time.time)
         self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
         self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
 
@@ -129,6 +131,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         priority: int = DEFAULT_PRIORITY,
         delay: Duration | datetime = 0,
         dedup_key: str | None = None,
+        unique_key: str | None = None,
         task: str | None = None,
         timeout: Timeout = DEFAULT,
     ) -> str:
@@ -139,6 +142,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             priority: From 0 (delivered first) to 255 (delivered last).
             delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
+                a new one.
+            unique_key: If a job with the same key is waiting, delayed or running, return its ID instead of enqueuing
                 a new one.
             task: A name for the job that a `QueueGate` can wait for.
             timeout: How long to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
@@ -153,6 +158,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         job = _new_job(self._contents([item], key=dedup_key, named=task), priority, delay)._replace(
             dedup_key=None if dedup_key is None else quoted("dedup_key", dedup_key),
             task_key=None if task is None else self._keys.task_key(task),
+            unique="" if unique_key is None else quoted("unique_key", unique_key).decode(),
         )
         return (self._put(job, self._put_limit(timeout)))[0]
 
@@ -212,7 +218,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         """
         check_function(handler, ["job"])
         check_int(concurrency, "concurrency", minimum=1)
-        return Worker(self._client, self.name, self._taker, handler, concurrency, seconds(grace, "grace"))
+        grace = seconds(grace, "grace")
+        return Worker(self._client, self.name, self._taker, self._decode, handler, concurrency, grace)
 
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until all jobs, from any producer, have been acknowledged or are dead.
@@ -227,8 +234,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
     def __iter__(self) -> Iterator[Job[ItemT]]:
         """Yield jobs forever, continuing through server outages. Acknowledge each one with ``with job:``."""
+        take = as_coroutine(lambda: self._take(None))
         while True:
-            yield self._take_eventually(self._client._backend, self._consumer())
+            yield run_blocking(retry_forever(self._client._backend, repr(self), take, ttl=self._ttl))
 
     def qsize(self) -> int:
         """Return the number of ready and delayed jobs."""
@@ -342,25 +350,30 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         return run_blocking(list_dead(self._keys, self._retrier(timeout)))
 
     def revive(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
-        """Requeue a dead job and reset its attempt count. Return False if there is no such dead job.
+        """Requeue a dead job and reset its attempt count.
+
+        Returns:
+            False if there is no such dead job, or if another job has taken its `unique_key` since.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return self._remove_dead(job_id, timeout, revive=True)
+        if revived := run_blocking(revive_job(self._requeuer, job_id, self._retrier(timeout))):
+            self._record("retry", job_id)
+        return revived
 
     def discard(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
-        """Delete a dead job. Return False if there is no such dead job.
+        """Delete a waiting, delayed or dead job. Finding it takes as long as in `job`.
+
+        Returns:
+            False if the job is running, or if there is no such job.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        return self._remove_dead(job_id, timeout, revive=False)
-
-    def _remove_dead(self, job_id: str, timeout: Timeout, *, revive: bool) -> bool:
-        if removed := run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=revive)):
-            self._record("retry" if revive else "discard", job_id)
-        return removed
+        if discarded := run_blocking(discard_job(self._keys, job_id, self._retrier(timeout))):
+            self._record("discard", job_id)
+        return discarded
 
     def _record(self, action: str, job_id: str = "") -> None:
         run_blocking(record_action(self._client._backend, "queue", self.name, action, job_id))
@@ -386,35 +399,32 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         return run_blocking(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
     def _take(self, timeout: Duration | None) -> Job[ItemT]:
-        return self._take_from(self._client._backend, self._consumer(), timeout)
-
-    def _take_from(self, backend: Backend, consumer: Consumer, timeout: Duration | None) -> Job[ItemT]:
-        make_job = partial(Job, visibility_timeout=self._visibility, backoff=self._backoff, on_lost=self._on_lost)
+        backend = self._client._backend
         limit = wait_limit(backend, timeout_seconds(timeout, None))  # rejects a negative timeout
         while True:
-            take = consumer.take(AcquireOptions(self._ttl, *limit), make_job)
-            job = run_blocking(limit.run(backend, take, self._error(QueueEmpty, "has no job available")))
+            take = self._consumer().take(AcquireOptions(self._ttl, *limit), self._make_job)
+            [job] = run_blocking(limit.run(backend, take, self._error(QueueEmpty, "has no job available")))
             job.extend()
             try:
-                if self._model is not None:
-                    job.item = self._model.decode(job._claim.content)
+                self._decode(job)
             except Exception as error:  # noqa: BLE001 - the model's validators may raise anything
                 logger.error("attempt %d of job %r in queue %r failed: %s", job.attempts, job.id, self.name, error)
                 run_blocking(job._leave(error))
             else:
                 return job
 
-    def _take_eventually(self, backend: Backend, consumer: Consumer) -> Job[ItemT]:
-        @as_coroutine
-        def take() -> Job[ItemT]:
-            return self._take_from(backend, consumer, None)
-
-        return run_blocking(retry_forever(backend, repr(self), take, ttl=self._ttl))
-
-    def _taker(self, backend: Backend) -> Callable[[], Job[ItemT]]:
+    def _taker(self, backend: Backend) -> Take:
         """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
         consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting())
-        return partial(self._take_eventually, backend, consumer)
+        take = partial(consumer.take, AcquireOptions(self._ttl, None), self._make_job)
+        return lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)
+
+    def _make_job(self, claim: Claim) -> Job[ItemT]:
+        return Job(claim, self._visibility, self._on_lost)
+
+    def _decode(self, job: Job[ItemT]) -> None:
+        if self._model is not None:
+            job.item = self._model.decode(job._claim.content)
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)

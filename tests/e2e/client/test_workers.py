@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.support.servers import ServerProcess
+from tests.support.servers import ServerProcess, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, until
 
-JOBS = int(os.environ.get("COORD_WORKER_JOBS", "400"))
+JOBS = int(os.environ.get("COORD_WORKER_JOBS", "1000"))
 
 Start = Callable[..., subprocess.Popen[bytes]]
 
@@ -29,7 +29,7 @@ import coord
 url, style, grace, journal = sys.argv[1:]
 logging.disable()
 done = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-options = {"ttl": 2, "max_attempts": 10, "backoff": 0.05}
+options = {"ttl": 2, "max_attempts": 20, "backoff": 0.05}
 
 def finish(job):
     if job.item["fails"]:
@@ -44,15 +44,19 @@ async def async_handle(job):
     await asyncio.sleep(job.item["seconds"])
     finish(job)
 
+def consume(client, name, handler):
+    return client.queue(name, **options).consume(handler, concurrency=16, grace=float(grace))
+
 async def main():
     async with coord.aio.connect(url) as client:
-        await client.queue("work", **options).consume(async_handle, concurrency=2, grace=float(grace)).run()
+        consume(client, "other", async_handle).start()
+        await consume(client, "work", async_handle).run()
 
 if style == "asyncio":
     asyncio.run(main())
 else:
-    coord.configure(url)
-    coord.queue("work", **options).consume(handle, concurrency=2, grace=float(grace)).run()
+    consume(coord.connect(url), "other", handle).start()
+    consume(coord.connect(url), "work", handle).run()
 """
 
 
@@ -85,28 +89,46 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
         assert (work.depth().ready, work.depth().total) == (1, 1)
 
 
+@pytest.mark.parametrize("style", ["blocking", "asyncio"])
+def test_sigterm_stops_all_workers_together(
+    fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path, style: str
+) -> None:
+    with coord.connect((server := fresh_server()).endpoint) as client:
+        work, other = client.queue("work"), client.queue("other")
+        worker = start(server.endpoint, style, grace=PATIENCE)
+        until(lambda: len(client.range("coord/queues/", prefix=True).items) == 2, "both workers are idle")
+        work.put({"number": 0, "seconds": 2, "fails": False})
+        other.put({"number": 1, "seconds": 3, "fails": False})
+        until(lambda: work.depth().taken == other.depth().taken == 1, "both jobs run")
+        worker.terminate()
+        other.put({"number": 2, "seconds": 0, "fails": False}, delay=1)
+        assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
+        assert (tmp_path / "done").read_text() == "0 1 "
+        assert (work.depth().total, other.depth().total) == (0, 1)
+
+
 def wait_for_depth(work: coord.Queue, left: int) -> None:
     until(lambda: work.depth().total <= left, "the workers make progress", 4 * PATIENCE)
 
 
 @pytest.mark.slow
-def test_exactly_the_failing_jobs_are_dead(
-    fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path
-) -> None:
-    server, chance, faults = fresh_server(), random.Random(0), Counter[str]()
-    styles = ["blocking", "asyncio"] * 4
-    with coord.connect(server.endpoint, timeout=PATIENCE) as client:
+def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_path: Path) -> None:
+    chance, faults, styles = random.Random(0), Counter[str](), ["blocking", "asyncio"] * 4
+    with (
+        running_cluster("bundled" if server_kind == "cluster" else server_kind) as members,
+        coord.connect(url := ",".join(each.endpoint for each in members), timeout=PATIENCE) as client,
+    ):
         work = client.queue("work")
-        ids = work.put_many({"number": n, "seconds": 0.05, "fails": n % 100 == 50} for n in range(JOBS))
-        workers = [start(server.endpoint, style) for style in styles]
-        for left in range(JOBS - 1, 0, -max(60, JOBS // 42)):  # paced by progress, so that slow workers get to work
+        ids = [work.put({"number": n, "seconds": 0.5, "fails": n % 100 == 50}, unique_key=str(n)) for n in range(JOBS)]
+        workers = [start(url, style) for style in styles]
+        for left in range(JOBS - 1, 0, -max(150, JOBS // 42)):  # paced by progress, so that slow workers get to work
             wait_for_depth(work, left)
             fault = ("kill", "stop", "restart", "pause", "kill", "stop", "pause")[faults.total() % 7]
             faults[fault] += 1
             worker = workers[victim := chance.randrange(len(workers))]
             assert [each.poll() for each in workers] == [None] * len(workers)
             if fault == "restart":
-                server.crash()
+                leader_of(members).crash()
             elif fault == "pause":
                 worker.send_signal(signal.SIGSTOP)
                 time.sleep(chance.choice((0.5, 3)))  # shorter or longer than the TTL
@@ -114,9 +136,10 @@ def test_exactly_the_failing_jobs_are_dead(
             else:
                 worker.send_signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
                 worker.wait(PATIENCE)
-                workers[victim] = start(server.endpoint, styles[victim])
+                workers[victim] = start(url, styles[victim])
         work.join(4 * PATIENCE)
         done = [int(number) for number in (tmp_path / "done").read_text().split()]
         print(f"{len(set(done))} done, {len(done) - len(set(done))} repeated, {work.depth()}, {dict(faults)}")
         assert set(done) == {n for n in range(JOBS) if n % 100 != 50}
         assert [job.id for job in work.dead()] == ids[50::100]
+        assert not client.range("coord/queues/work/unique/", prefix=True).items

@@ -12,7 +12,7 @@ import pytest
 import tenacity
 
 from coord import Queue, aio
-from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEmpty
+from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEmpty, UsageError
 from coord.ops import Txn
 from tests.recipes.faults import lose_responses
 from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
@@ -94,8 +94,80 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     first, second = mail.dead()
     assert (first.value, first.attempts, first.reason, second.reason) == (b"a", 1, "no luck", "the consumer was lost")
     assert (mail.revive(first.id), mail.discard(second.id)) == (True, True)
-    assert (mail.revive(second.id), mail.discard(first.id)) == (False, False)
+    assert (mail.revive(first.id), mail.discard(second.id)) == (False, False)
     assert (drain(mail), mail.dead()) == (["a"], [])
+
+
+def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x", max_attempts=None)
+    with mail.take() as job:
+        with pytest.raises(UsageError):
+            job.nack(retry=False, delay=1)
+        job.nack(retry=False, reason="no such user")
+    assert [(job.attempts, job.reason) for job in mail.dead()] == [(1, "no such user")]
+
+
+def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    ids = [*mail.put_many(["running", "orphaned", "waiting"]), mail.put("delayed", delay=60), "unknown"]
+    with mail.take():
+        sandbox.server.revoke((orphan := Queue(sandbox.client(), "mail").take()).lease)
+        assert [mail.discard(each) for each in ids] == [False, True, True, True, False]
+    orphan.release()
+    assert sandbox.server.keys(ROOT + b"jobs/") == []
+    assert mail.depth().total == 0
+
+
+def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> None:
+    mail, other = mail_queue(sandbox), mail_queue(sandbox)
+    job_id = mail.put("x")
+    lose_responses(sandbox.clients[0], False, then=lambda: drain(other))
+    with pytest.raises(OutcomeUnknown):
+        mail.discard(job_id)
+
+
+def lose_consumer(sandbox: Sandbox, mail: Queue) -> None:
+    sandbox.server.revoke((job := mail.take(timeout=0)).lease)
+    sandbox.clients[0].lose()
+    assert job.lost
+
+
+def test_only_the_first_loss_of_a_consumer_skips_the_backoff(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "x", backoff=100)
+    mail.take().nack(delay=0)
+    lose_consumer(sandbox, mail)
+    lose_consumer(sandbox, mail)
+    assert drain(mail) == []
+    assert 50 <= mail.delayed().jobs[0].due_at - time.time() < 100
+
+
+@pytest.mark.parametrize("end", ["ack", "nack", "loss", "discard", "purge"])
+def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> None:
+    mail = mail_queue(sandbox, maxsize=1, max_attempts=2)
+    first = mail.put("first", unique_key="a/b", delay=1)
+    assert mail.put("delayed", unique_key="a/b", timeout=0) == first
+    sandbox.clock.advance(2)
+    with mail.take() as job:
+        assert mail.put("running", unique_key="a/b", dedup_key="unused") == first
+        job.nack(delay=0)
+    assert mail.put("waiting", unique_key="a/b", timeout=0) == first
+    if end == "loss":
+        lose_consumer(sandbox, mail)
+    elif end in ("ack", "nack"):
+        getattr(mail.take(), end)()
+    else:
+        assert mail.purge() if end == "purge" else mail.discard(first)
+    assert (drain(mail), sandbox.server.keys(ROOT + b"unique/")) == ([], [])
+
+
+def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None:
+    mail, ids = mail_queue(sandbox), list[str]()
+    for item in ("first", "second"):
+        ids.append(mail.put(item, unique_key="k"))
+        mail.take().nack(retry=False)
+    assert [mail.revive(each) for each in ids] == [True, False]
+    assert mail.discard(ids[1])
+    assert mail.put("third", unique_key="k") == ids[0]
 
 
 def fail(mail: Queue, error: BaseException) -> None:

@@ -14,7 +14,8 @@ import pytest
 
 import coord
 from coord._client import background
-from coord.errors import PermissionDenied, QueueEmpty, SpaceExceeded
+from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceeded
+from coord.recipes.queue import dispatch
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -186,6 +187,97 @@ def test_only_a_permanent_error_ends_a_worker(client: coord.Client, monkeypatch:
     monkeypatch.setattr(type(client._backend), "txn", refuse)
     with pytest.raises(PermissionDenied):
         client.queue("mail").consume(print, concurrency=3).start().wait(timeout=PATIENCE)
+
+
+def test_a_job_that_times_out_frees_its_slot(client: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
+    go_on, jobs, mail = threading.Event(), list[coord.Job](), client.queue("mail")
+
+    def handle(job: coord.Job) -> None:
+        jobs.append(job)
+        if job.item == "hangs":
+            job.extend(0.01)
+            go_on.wait(PATIENCE)
+
+    mail.put_many(["hangs", "fine"])
+    with coord.connect(client.endpoints[0]) as own:
+        own.queue("mail", visibility_timeout="1h", backoff="1h").consume(handle).start()
+        until(lambda: mail.depth().total == 1, "the second job is done")
+    assert jobs[0].cause == "overdue"
+    go_on.set()
+    assert "visibility_timeout" in mail.delayed().jobs[0].reason
+    assert "visibility_timeout" in caplog.text
+
+
+def test_a_worker_whose_threads_are_all_stuck_fails(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "STUCK_SECONDS", 0.01)
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout=0.2, backoff=0)
+    job_id = mail.put("x")
+    with pytest.raises(coord.CoordError, match="all 4 handlers"):
+        mail.consume(lambda job: go_on.wait(PATIENCE), concurrency=2).start().wait(timeout=PATIENCE)
+    go_on.set()
+    assert [(job.id, job.attempts) for job in mail.waiting().jobs] == [(job_id, 4)]
+
+
+def test_a_task_that_outlives_its_cancellation_is_replaced() -> None:
+    async def main() -> None:
+        go_on, cancelled = asyncio.Event(), list[int]()
+
+        async def handle(job: coord.aio.Job) -> None:
+            job.extend(0.01)
+            try:
+                await go_on.wait()
+            finally:
+                cancelled.append(job.attempts)
+                if job.attempts == 1:
+                    await go_on.wait()
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", visibility_timeout="1h", backoff=0, max_attempts=3)
+            await mail.put("x")
+            worker = mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            assert (await worker.stop(), worker.error, cancelled) == (True, None, [1, 2, 3])
+            assert ["visibility_timeout" in each.error for each in (await mail.dead())[0].failures] == [True] * 3
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, recovers: bool
+) -> None:
+    mail, failures, settle = client.queue("mail", visibility_timeout=1), list[object](), dispatch.settle
+
+    async def unreachable(*args: Any) -> list[bool]:
+        if len(failures) == 3 and recovers:
+            return await settle(*args)
+        failures.append(threading.Event().wait(0.4))
+        raise CallTimeout("the server did not respond")
+
+    monkeypatch.setattr(dispatch, "settle", unreachable)
+    mail.put("x")
+    worker = mail.consume(lambda job: None, grace=PATIENCE if recovers else 0).start()
+    until(lambda: failures, "the first acknowledgement has failed")
+    assert worker.stop(timeout=PATIENCE)
+    until(lambda: not mail.in_progress(), "the job is no longer held")
+    assert mail.depth().total == (not recovers)
+
+
+def test_jobs_are_requeued_when_the_event_loop_ends(client: coord.Client) -> None:
+    async def main() -> coord.aio.Client:
+        own, started = coord.aio.connect(client.endpoints[0]), asyncio.Event()
+
+        async def handle(job: object) -> None:
+            started.set()
+            await asyncio.sleep(PATIENCE)
+
+        own.queue("mail").consume(handle).start()
+        await started.wait()
+        return own
+
+    client.queue("mail").put("x")
+    asyncio.run(asyncio.run(main()).close())
+    assert [job.attempts for job in client.queue("mail").waiting().jobs] == [0]
 
 
 def test_invalid_arguments(client: coord.Client) -> None:

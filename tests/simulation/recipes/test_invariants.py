@@ -105,6 +105,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         "a key, room for one, and a gate": queue.Shape(
             producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, call_timeout=1.0
         ),
+        "a worker": queue.Shape(producers=(1,), together=2, consumers=(1,), slots=2, work=0.0, call_timeout=1.0),
         "two consumers": queue.Shape(producers=(1,), consumers=(2,), work=0.0, call_timeout=1.0),
     },
     rate_limit.RateLimitScenario: {"default": rate_limit.Shape(skews=(0.0, 1.0), calls=1, sizes=(2,))},

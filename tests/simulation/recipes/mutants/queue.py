@@ -13,7 +13,8 @@ from coord.recipes._base.receipts import Receipt
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue import head
 from coord.recipes.queue import job as job_module
-from coord.recipes.queue.claim import Claim
+from coord.recipes.queue.batch import Batcher
+from coord.recipes.queue.claim import Claim, Settlement
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.cursor import Cursor
 from coord.recipes.queue.gate import QueueGate
@@ -21,7 +22,7 @@ from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
 from coord.recipes.queue.job import JobBase
 from coord.recipes.queue.producer import Producer
 from coord.recipes.queue.requeue import Requeuer
-from coord.recipes.queue.storage import QueueEntry
+from coord.recipes.queue.storage import QueueEntry, QueueKeys
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape
 from tests.simulation.recipes.simulator import sweep
@@ -104,21 +105,11 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=Faults(break_off=0, delay=0, cancel=8, crash=0, close=0, pause=0, cut=0, restart=0, compact=0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    async def take(self: Consumer, session: Any, terms: Any, own: Any) -> Any:
-        backend: Any = self._backend
-        ticket = backend.ticket(session, self._keys.claims)
-        backend.keeper.ledger._remove(ticket)
-        retrier = Retrier(backend, terms.deadline, session)
-        cursor = Cursor(session)
-        claimed = await self._take_available(ticket, cursor, None, retrier)
-        if isinstance(claimed, HeadPage):
-            claimed = await self._wait_for_job(ticket, cursor, terms, retrier)
-        job = own(claimed)
-        backend.keeper.ledger.tickets[ticket.key] = ticket
-        backend.hold(ticket, job)
-        return job
+    async def forget(self: Consumer, pending: dict[Any, ReadyJob]) -> None:
+        for ticket in pending:
+            ticket.ledger._remove(ticket)
 
-    swap(stack, Consumer, "_take_with", take)
+    swap(stack, Consumer, "_undo_claims", forget)
 
 
 @mutant(
@@ -172,8 +163,8 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "claim not recovered",
     "after a lost response, a consumer does not know that it holds a job",
-    "do not end|does not settle|still waits",
-    Shape(producers=(2,), consumers=(1,), work=0.0),
+    "no consumer received",
+    Shape(producers=(2,), consumers=(1,), work=0.0, exact=True),
     faults=Faults(break_off=8, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -209,7 +200,7 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(producers=(3, 3), consumers=(1, 1, 1), priorities=(1, 200), work=0.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, Cursor, "choose", lambda self, page, seed, now: min(self.spread, len(page.first_jobs)) - 1)
+    swap(stack, Cursor, "choose", lambda self, page, *rest: min(self.spread, len(page.first_jobs)) - 1)
 
 
 # --- waiting
@@ -275,12 +266,13 @@ def at_every_step(fault: str, client: int, shape: Shape, lateness: int = 0) -> C
     at_every_step("revoke", 1, Shape(producers=(1,), consumers=(1, 1), work=2.0)),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    async def settle(self: Claim, ops: Any, deadline: float | None, *, deletes: bool = False) -> bool:
-        then = (Delete(self.ownership.ticket.key), Delete(self.requeuer.keys.taken_key(self.entry.job)), *ops)
-        await Retrier(self.backend, deadline).txn(Txn(then=then))
-        return True
+    plain = Claim.ack
 
-    swap(stack, Claim, "_settle", settle)
+    def ack(self: Claim) -> Settlement:
+        made = plain(self)
+        return made._replace(request=made.request._replace(compares=()))
+
+    swap(stack, Claim, "ack", ack)
 
 
 @MUTANTS.enter(
@@ -350,6 +342,54 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, JobBase, "extend", extend)
 
 
+# --- batches
+
+
+BATCH = Shape(producers=(1,), together=3, consumers=(1,), slots=3, work=0.0, exact=True)
+
+
+@MUTANTS.enter(
+    "a batch acks by name",
+    "acknowledgements that are sent together delete jobs that the worker has lost to another",
+    "which .* took and stands in",
+    at_every_step("revoke", 1, replace(BATCH, together=6, consumers=(1, 1), work=2.0, exact=False)),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    plain = Batcher._combine
+
+    def combine(self: Batcher, batch: list[Txn]) -> Txn:
+        return plain(self, [each._replace(compares=()) if len(each.compares) == 1 else each for each in batch])
+
+    swap(stack, Batcher, "_combine", combine)
+
+
+@MUTANTS.enter(
+    "a batch is not recovered",
+    "after a lost response, a worker recovers only the first of its claims",
+    "no consumer received",
+    at_every_step("lost answer", 1, BATCH),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    plain = Batcher._combine
+
+    def combine(self: Batcher, batch: list[Txn]) -> Txn:
+        blind = [each._replace(otherwise=(Get(b"none"), *each.otherwise[1:])) for each in batch[1:]]
+        return plain(self, [batch[0], *blind])
+
+    swap(stack, Batcher, "_combine", combine)
+
+
+@MUTANTS.enter(
+    "a batch is not undone",
+    "a worker that is stopped during a claim undoes only the first of its claims",
+    "no consumer received",
+    at_every_step("cancel", 1, BATCH),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    plain = Consumer._undo_claims
+    swap(stack, Consumer, "_undo_claims", lambda self, pending: plain(self, dict(list(pending.items())[:1])))
+
+
 # --- putting
 
 
@@ -411,6 +451,16 @@ def _(stack: contextlib.ExitStack) -> None:
             )
 
     swap(stack, Producer, "_delete_expired", forget)
+
+
+@mutant(
+    "a dead job keeps its unique key",
+    "no job with the key of a dead job can be enqueued",
+    "the unique keys are",
+    replace(DEAD, unique=("x",)),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    swap(stack, QueueKeys, "free_unique", lambda self, entry: ())
 
 
 @mutant("counts and puts", "producers that count at the same time all put", "there is room for", ROOM)

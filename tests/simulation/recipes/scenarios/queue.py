@@ -5,20 +5,26 @@
 3. A job leaves the queue only when a consumer that received it acknowledges it.
 4. No consumer keeps waiting while a job is ready, due or orphaned.
 5. Clients leave no keys behind, and no job remains if a consumer stayed until the end.
+6. A worker holds no more jobs than it has slots.
 """
 
 from __future__ import annotations
 
 import random
+import types
+from collections.abc import Coroutine, Generator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown
+from coord.recipes._base.guard import ENDED
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.consumer import Consumer
+from coord.recipes.queue.dispatch import Dispatcher
 from coord.recipes.queue.gate import QueueGate
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.job import JobBase
@@ -43,15 +49,17 @@ class Shape:
         producers: Number of jobs that each producer puts.
         pause: Seconds before each put.
         consumers: Number of coroutines of each consuming client.
+        slots: If not 0, each of these coroutines is a worker with this concurrency.
         call_timeout: Timeout of a take.
         work: Seconds spent on each job.
         moods: What a consumer may do with a job: "ack", "nack", "later", "exit" or "drop".
         tries: Maximum number of attempts, if any.
-        revivals: How many dead jobs are revived or discarded.
+        revivals: How many times a job is revived or discarded.
         hold: The visibility timeout, if any.
         delays: Delays to choose from.
         priorities: Priorities to choose from.
         keys: Deduplication keys to choose from; empty for none.
+        unique: Unique keys to choose from; empty for none.
         window: The deduplication window.
         capacity: The queue's maxsize, if any.
         gate: The gate condition, if any.
@@ -61,11 +69,13 @@ class Shape:
         together: Jobs per put.
         batch: Jobs moved per transaction.
         skew: Maximum difference between wall clocks.
+        exact: Whether the faults are so mild that every attempt must reach a consumer.
     """
 
     producers: tuple[int, ...] = (2,)
     pause: float = 0.0
     consumers: tuple[int, ...] = (1, 1)
+    slots: int = 0
     call_timeout: float = 15.0
     work: float = 1.0
     moods: tuple[str, ...] = ("ack",)
@@ -75,6 +85,7 @@ class Shape:
     delays: tuple[float, ...] = (0.0,)
     priorities: tuple[int, ...] = (DEFAULT_PRIORITY,)
     keys: tuple[str, ...] = ("",)
+    unique: tuple[str, ...] = ("",)
     window: float = 8.0
     capacity: int | None = None
     gate: QueueGate | None = None
@@ -84,6 +95,7 @@ class Shape:
     together: int = 1
     batch: int = QueueHead.batch_size
     skew: float = 0.0
+    exact: bool = False
 
 
 class QueueScenario(Scenario):
@@ -126,7 +138,8 @@ class QueueScenario(Scenario):
             self.putting.append(client.start(self._control(client)))
         for programs in shape.consumers:
             client = self._client()
-            self.taking += [client.start(self._consume(client)) for _ in range(programs)]
+            consume = self._work if shape.slots else self._consume
+            self.taking += [client.start(consume(client)) for _ in range(programs)]
 
     def _client(self) -> SimClient:
         client = self.world.add_client()
@@ -153,6 +166,8 @@ class QueueScenario(Scenario):
                 facts = {"key": key} if key else {}
                 if task:
                     facts["named"] = task
+                if unique := shape.unique[choose(len(shape.unique))]:
+                    facts["unique"] = unique
                 together = 1 if facts or shape.capacity else shape.together
                 values = [b"%d/%d/%d" % (number, position, each) for each in range(together)]
                 self._grow_old(producer)
@@ -164,11 +179,12 @@ class QueueScenario(Scenario):
                             due,
                             key.encode() if key else None,
                             self.keys.task_key(task) if task else None,
+                            unique,
                         ),
                         AcquireOptions(self.world.ttl, backend.now() + 30.0),
                     )
                     for value, job in zip(values, put, strict=True):
-                        self._was_put(value, key, job)
+                        self._was_put(value, key, unique, job)
                 except (TimeoutError, OutcomeUnknown):
                     self.timeouts += 1
         except (SimCancelled, ClosedError) as end:
@@ -186,12 +202,12 @@ class QueueScenario(Scenario):
             age = self.world.choices.number(1 + min(revision - 1, self.shape.staleness))
             producer._recent = (session, revision - age, seen_at)
 
-    def _was_put(self, value: bytes, key: str | None, job: str) -> None:
+    def _was_put(self, value: bytes, key: str | None, unique: str, job: str) -> None:
         if job not in self.model.jobs:
             raise Violation(f"{value!r} was put as {job}, which is not there")
         if self.model.jobs[job].value == value:
             self.stored[value] = job
-        elif key is None or self.model.jobs[job].key != key:
+        elif self.model.jobs[job].key != key and self.model.jobs[job].unique != (unique or None):
             raise Violation(f"{value!r} was put under {key!r} as {job}, which is {self.model.jobs[job]}")
 
     async def _control(self, client: SimClient) -> None:
@@ -211,6 +227,10 @@ class QueueScenario(Scenario):
         for _ in range(self.shape.revivals):
             await backend.sleep(until=backend.now() + 4.0)
             try:
+                for name in [*self.model.standing("later"), *self.model.standing("ready")][:1]:
+                    self.acking.add(name)
+                    if await queue.discard(name, timeout=30.0) and not self.model.jobs[name].done:
+                        raise Violation(f"job {name} was discarded, and is still there")
                 for dead in (await queue.dead(timeout=30.0))[:1]:
                     if self.world.choices.number(3):
                         await queue.revive(dead.id, timeout=30.0)
@@ -220,18 +240,62 @@ class QueueScenario(Scenario):
             except (CallTimeout, OutcomeUnknown):
                 self.timeouts += 1
 
-    async def _consume(self, client: SimClient) -> None:
-        backend = client.backend
-        consumer = Consumer(backend, self._head, Requeuer(self._head, self.shape.tries, lambda: self._wall(client)))
+    def _consumer(self, client: SimClient) -> Consumer:
+        requeuer = Requeuer(self._head, self.shape.tries, _LateAfterLosses(0), lambda: self._wall(client))
+        return Consumer(client.backend, self._head, requeuer)
+
+    async def _take(self, client: SimClient, consumer: Consumer, most: int) -> list[JobBase[Any]]:
+        """Return jobs, or none if no more can come."""
         while self._more_may_come():
+            options = AcquireOptions(self.world.ttl, client.backend.now() + self.shape.call_timeout)
             try:
-                job = await consumer.take(
-                    AcquireOptions(self.world.ttl, backend.now() + self.shape.call_timeout),
-                    lambda claim: JobBase(claim, self.shape.hold, Backoff(0)),
-                )
+                return await consumer.take(options, lambda claim: JobBase(claim, self.shape.hold), most)
             except TimeoutError:
                 self.timeouts += 1
-                continue
+        return []
+
+    async def _work(self, client: SimClient) -> None:
+        consumer, mine = self._consumer(client), list[JobBase[Any]]()
+
+        async def take(most: int) -> list[JobBase[Any]]:
+            if not (jobs := await self._take(client, consumer, most)):
+                raise EOFError
+            return jobs
+
+        def start(job: JobBase[Any]) -> None:
+            self._given(job)
+            mine[:] = [*(each for each in mine if each.state not in ENDED), job]
+            if len(mine) > self.shape.slots:
+                raise Violation(f"a worker holds too many jobs: {mine}")
+            client.start(_started(self._handle(client, dispatcher, job)))
+
+        dispatcher = Dispatcher(client.backend, QUEUE, take, self.shape.slots, grace=30.0)
+        client.start(_started(_keep_settling(dispatcher)))
+        with suppress(EOFError):
+            await dispatcher.dispatch(start)
+
+    async def _handle(self, client: SimClient, dispatcher: Dispatcher, job: JobBase[Any]) -> None:
+        error: BaseException | None = None
+        try:
+            await _start()
+            if self.shape.work:
+                work = self.shape.work / (1 + self.world.choices.number(2))
+                await client.backend.sleep(until=client.backend.now() + work)
+            mood = self.shape.moods[self.world.choices.number(len(self.shape.moods))]
+            error = None if mood == "ack" else SystemExit() if mood == "exit" else ValueError(mood)
+        except SimCancelled:
+            error = SystemExit()
+        if error is None:
+            self.acking.add(job.id)
+        else:
+            self.held.remove(job)
+        dispatcher.finish(job, error)
+
+    async def _consume(self, client: SimClient) -> None:
+        backend, consumer = client.backend, self._consumer(client)
+        while jobs := await self._take(client, consumer, 1):
+            job = jobs[0]
+            job.extend()
             self._given(job)
             try:
                 if self.shape.work:
@@ -270,7 +334,7 @@ class QueueScenario(Scenario):
             return
         elif mood == "exit":
             self.held.remove(job)
-            await job._fail(SystemExit())
+            await job._settle(job._outcome(SystemExit()), 20.0)
         else:
             self.held.remove(job)  # ownership ends when the nack is sent
             await job._nack(3.0 if mood == "later" else 0, "no luck", 20.0)
@@ -281,7 +345,6 @@ class QueueScenario(Scenario):
             raise Violation(f"{job!r} is there, and its consumer is told: {lost}")
 
     def _given(self, job: JobBase[Any]) -> None:
-        job.extend()
         self.entered.append(job.id)
         self.model.jobs[job.id].received = job.key.rpartition(b"/")[2].decode()
         if self.model.jobs[job.id].value != job.value:
@@ -292,11 +355,15 @@ class QueueScenario(Scenario):
 
     def _commit(self, revision: int, events: list[WatchEvent]) -> None:
         before = {name for name, job in self.model.jobs.items() if job.done}
+        self.model.commit(revision, events)
         for event in events:
             due = self.keys.parse_due(event.item.key) if event.kind is EventKind.DELETE else None
-            if due is not None and due / 1000 > MIDNIGHT + self.world.clock.now() + self.shape.skew:
+            early = due is not None and due / 1000 > MIDNIGHT + self.world.clock.now() + self.shape.skew
+            if early and not self.model.jobs[event.item.key.decode().partition("-")[2]].done:
                 raise Violation(f"{event.item.key!r} is not due by anybody's clock")
-        self.model.commit(revision, events)
+        for name in self.model.orphans if self.shape.exact else ():
+            if self.model.jobs[name].received != self.model.jobs[name].taker:
+                raise Violation(f"job {name} has lost an attempt that no consumer received")
         for name, job in self.model.jobs.items():
             if job.done and name not in before and name not in self.acking:
                 raise Violation(f"job {name} left the queue without being acknowledged")
@@ -345,6 +412,33 @@ class QueueScenario(Scenario):
         return [key for place in places for key in server.keys(place + b"/")]
 
 
+class _LateAfterLosses(Backoff):
+    """Replaces the jitter, which would make a run irreproducible."""
+
+    def jittered_delay(self, attempts: int) -> float:
+        return 2.0
+
+
+@types.coroutine
+def _start() -> Generator[None]:
+    yield
+
+
+def _started(coroutine: Coroutine[Any, Any, None]) -> Coroutine[Any, Any, None]:
+    """Run a coroutine up to `_start`, so that it can handle even an immediate cancellation."""
+    coroutine.send(None)
+    return coroutine
+
+
+async def _keep_settling(dispatcher: Dispatcher) -> None:
+    """Start over after a cancellation, as the asyncio worker does."""
+    with suppress(SimCancelled):
+        await _start()
+    while True:
+        with suppress(SimCancelled):
+            return await dispatcher.settle()
+
+
 def _wakes_soon(program: Program, now: float) -> bool:
     """Return whether a coroutine's timer is about to fire."""
     return program.waiter is not None and program.waiter.until is not None and program.waiter.until < now + 0.01
@@ -381,9 +475,13 @@ def build(seed: int) -> QueueScenario:
         together=chance.choice((1, 1, 3)),
         batch=chance.choice((QueueHead.batch_size, 2, 1)),
         skew=chance.choice((0.0, 4.0)),
+        slots=chance.choice((0, 0, 1, 3, 4)),
+        unique=chance.choice((("",), ("",), ("", "x", "y"))),
     )
     if shape.tries is None and ("ack" not in shape.moods or (shape.hold or shape.work) < shape.work):
         shape = replace(shape, tries=3)  # otherwise the run would never end
+    if shape.slots and shape.hold is not None and shape.work > shape.hold:
+        shape = replace(shape, work=shape.hold + 1.0)  # otherwise the worker would end because it is stuck
     if shape.gate is not None:
         shape = replace(shape, controls=chance.choice((0, 1, 2)))
     if shape.capacity is not None:

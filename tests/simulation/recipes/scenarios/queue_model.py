@@ -8,6 +8,7 @@
 5. The size limit and the deduplication window are respected.
 6. No job is taken while the gate is closed, and the gate opens by itself only if its condition has held.
 7. Every claim matches a taken job.
+8. A unique key exists exactly while one job with that key is neither finished nor dead.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ class JobModel:
 
     value: bytes
     key: str = ""
+    unique: str = ""
     order: int = 0  # of the commit that first made it ready
     due: int = 0
     priority: int = 0
@@ -77,6 +79,7 @@ class QueueModel:
         self._now = now
         self._until: dict[str, int] = {}  # wall clock time in ms until which each key is remembered
         self.tasks: dict[str, str] = {}
+        self.unique: dict[str, str] = {}  # job IDs by unique key
         self.open = rules.gate is None
         self.reported = False  # a resume request may be in flight
         self._met = False  # since the gate closed
@@ -97,6 +100,7 @@ class QueueModel:
     def commit(self, revision: int, events: list[WatchEvent]) -> None:
         """Apply one commit, and raise `Violation` if it breaks an invariant."""
         ready = {name: self.jobs[name].place for name in self.standing("ready")}
+        delivered = len(self.deliveries)
         mine = [(event.item.key[len(self.root) :].decode(), event) for event in events if self._is_ours(event)]
         # Apply deletions first, because a job may change state within one commit.
         for path, event in sorted(
@@ -106,11 +110,15 @@ class QueueModel:
                 self._put(path, event.item.value, revision, ready)
             else:
                 self._delete(path)
+        self._check_order(self.deliveries[delivered:], ready)
         self._has_room()
         self._met = self._met or self.met
         for name, job in self.jobs.items():
             if len(job.places) != (not job.done):
                 raise Violation(f"job {name} stands in {sorted(job.places)}, done: {job.done}")
+        live = [(job.unique, name) for name, job in self.jobs.items() if job.unique and job.places - {"dead"}]
+        if sorted(live) != sorted(self.unique.items()):
+            raise Violation(f"the unique keys are {self.unique}, and the jobs that have one are {live}")
         for taker, name in self.takers.items():
             job = self.jobs[name]
             if job.taker != taker or "taken" not in job.places:
@@ -159,6 +167,8 @@ class QueueModel:
             self._seen(rest, json.loads(value))
         elif kind == "gate":
             self._moved(value)
+        elif kind == "unique":
+            self.unique[rest] = value.decode()
         elif kind == "tasks":
             self.tasks[rest] = value.decode()
         elif path.startswith("taken/job/"):
@@ -171,7 +181,7 @@ class QueueModel:
         key = json.loads(head).get("key", "")
         if name in self.jobs or value in self.values:
             raise Violation(f"{value!r} was put twice, as {name} and {self.values.get(value)}")
-        self.jobs[name] = JobModel(value, key)
+        self.jobs[name] = JobModel(value, key, json.loads(head).get("unique", ""))
         self.values[value] = name
 
     def _seen(self, key: str, facts: dict[str, Any]) -> None:
@@ -212,10 +222,13 @@ class QueueModel:
             raise Violation(f"job {name} was taken and is not ready")
         if not self.open:
             raise Violation(f"job {name} was taken while the gate was closed")
-        ahead = [place for other, place in ready.items() if (place, other) < (ready[name], name)]
-        alone = self.rules.consumers == 1 or len(self.deliveries) == 1
-        if ahead and (alone or len(ahead) >= MAX_SPREAD or min(ahead)[0] != job.priority):
-            raise Violation(f"job {name} at {ready[name]} was taken before the one at {min(ahead)}")
+
+    def _check_order(self, batch: list[str], ready: dict[str, tuple[int, int, int]]) -> None:
+        alone = self.rules.consumers == 1 or self.deliveries == batch
+        for name in batch:
+            passed = [ready[other] for other in ready.keys() - batch if (ready[other], other) < (ready[name], name)]
+            if passed and (alone or len(passed) >= MAX_SPREAD or min(passed)[0] != ready[name][0]):
+                raise Violation(f"job {name} at {ready[name]} was taken before the one at {min(passed)}")
 
     def _delete(self, path: str) -> None:
         kind, _, rest = path.partition("/")
@@ -230,6 +243,8 @@ class QueueModel:
         elif path.startswith("taken/job/"):
             job = self.jobs[path.removeprefix("taken/job/")]
             job.places.discard("taken")
+        elif kind == "unique":
+            del self.unique[rest]
         elif kind == "tasks":
             self.tasks.pop(rest, None)
         elif path.startswith("taken/by/"):

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import gc
 import importlib
+import logging
 import multiprocessing
 import sys
 import time
@@ -156,6 +157,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args(arguments)
+    logging.getLogger("coord.queue").setLevel(logging.CRITICAL)  # simulated jobs fail all the time
     began = time.monotonic()
     totals = run(options.scenario, schedules=options.schedules, seed=options.seed, jobs=options.jobs)
     for failed, text in sorted(totals.failures)[:SHOWN]:
