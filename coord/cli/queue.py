@@ -18,7 +18,8 @@ from coord.cli.parsing import DURATION, Group, confirm, read_stdin, yes_option
 from coord.recipes.queue.storage import DEFAULT_PRIORITY
 
 if TYPE_CHECKING:
-    from coord.types import JobInfo, Queue
+    from coord import Queue
+    from coord.types import JobInfo
 
 app = Group(help="Add, inspect and retry the jobs of a queue.")
 

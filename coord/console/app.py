@@ -19,6 +19,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
+from coord import Tls
 from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
@@ -47,7 +48,6 @@ from coord.errors import (
     RequestRefused,
     UsageError,
 )
-from coord.types import Tls
 
 _SECTIONS: Final = (overview, history, services, locks, queues, config, keys, cluster)
 VIEWS: Final[dict[str, View]] = {path: view for section in _SECTIONS for path, view in section.VIEWS.items()}

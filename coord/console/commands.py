@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from coord import Tls
 from coord.console.masking import MASK
-from coord.types import Tls
 
 _MAX_WORD: Final = 200
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from coord import aio
+from coord import KeyValue, aio
 from coord.errors import PermissionDenied
-from coord.types import EventKind, KeyValue, LockGraph, LockWait, WatchEvent
+from coord.types import EventKind, LockGraph, LockWait, WatchEvent
 
 N = TypeVar("N")
 T = TypeVar("T")

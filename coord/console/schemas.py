@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from coord.types import KeyValue
+from coord import KeyValue
 
 SCHEMAS: Final = b"coord/config-schemas/"
 

@@ -41,8 +41,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S")
 
-CandidateValue = str | bytes | None
-
 
 class AsyncElection(AsyncContended[AsyncLeadership]):
     """A leader election: ``async with client.election("cron").lead() as leader: ...``.
@@ -78,7 +76,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
     # --- leading
 
-    async def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncLeadership:
+    async def campaign(self, value: str | bytes | None = None, *, timeout: Timeout = DEFAULT) -> AsyncLeadership:
         """Wait to become the leader and return the guard.
 
         Leadership lasts until the leader resigns or loses it, the client is closed, or the process exits, even if the
@@ -98,7 +96,9 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return leader
 
     @async_context_manager
-    async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
+    async def lead(
+        self, value: str | bytes | None = None, *, timeout: Timeout = DEFAULT
+    ) -> AsyncIterator[AsyncLeadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         async with await run_async(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:
             yield leader
@@ -130,7 +130,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, election_rules(self._key))
 
-    def _stored_value(self, value: CandidateValue) -> bytes:
+    def _stored_value(self, value: str | bytes | None) -> bytes:
         return describe_candidate(self._client) if value is None else to_bytes(value)
 
     @async_as_coroutine
@@ -182,7 +182,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     # --- working as the leader
 
     def transitions(
-        self, value: CandidateValue = None, *, interval: Duration | None = None
+        self, value: str | bytes | None = None, *, interval: Duration | None = None
     ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
@@ -217,16 +217,16 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[AsyncLeadership, P], Awaitable[R]], *, value: CandidateValue = None
+        self, function: Callable[Concatenate[AsyncLeadership, P], Awaitable[R]], *, value: str | bytes | None = None
     ) -> LeaderOnly[P, Coroutine[Any, Any, R]]: ...
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[S, AsyncLeadership, P], Awaitable[R]], *, value: CandidateValue = None
+        self, function: Callable[Concatenate[S, AsyncLeadership, P], Awaitable[R]], *, value: str | bytes | None = None
     ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]: ...
 
     def leader_only(
-        self, function: Callable[..., Awaitable[R]], *, value: CandidateValue = None
+        self, function: Callable[..., Awaitable[R]], *, value: str | bytes | None = None
     ) -> Callable[..., Coroutine[Any, Any, R]]:
         """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 

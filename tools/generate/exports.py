@@ -25,7 +25,7 @@ else:
 
 SUMMARIES: Final = {
     "coord.aio": "The asyncio interface of coord. It has the same names as `coord`; most methods are awaited.",
-    "coord.types": "Every type that occurs in coord's signatures, for annotations. Exceptions are in `coord.errors`.",
+    "coord.types": "The types of arguments and results that `coord`, `coord.aio` and `coord.ops` do not export.",
 }
 
 Origins = dict[str, tuple[str, str]]

@@ -1,9 +1,9 @@
-"""Finds the types that the public API references, so that `coord.types` exports all of them."""
+"""Finds the types that the public API references, so that `coord.types` can export those without a public name."""
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from tools.generate.functions import Function, is_type_variable, origin
 from tools.generate.source import Source, source
@@ -21,7 +21,7 @@ def visible_types(node: ast.stmt) -> Iterator[ast.expr]:
     """Yield the user-visible types of a function, a class's members or a type alias."""
     if isinstance(node, Function):
         parameters = (each for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.arg != "self")
-        yield from filter(None, (each.annotation for each in parameters))
+        yield from filter(None, (each.annotation for each in parameters if each is not node.args.kwarg))
         yield from filter(None, [node.returns])
     elif isinstance(node, ast.ClassDef):
         for member in node.body:
@@ -55,7 +55,7 @@ def mentioned(found: Source, name: str) -> Iterator[Origin]:
         return ((where.name, original) for where, original in origins if original in where.defined)
 
     node = found.defined.get(name)
-    if node is not None:
+    if node is not None and not is_type_variable(found, name):  # its bound is an internal base class
         yield from resolve(visible_types(node))
     for base in node.bases if isinstance(node, ast.ClassDef) else ():
         arguments = type_arguments(found, base) if isinstance(base, ast.Subscript) else {}
@@ -63,8 +63,8 @@ def mentioned(found: Source, name: str) -> Iterator[Origin]:
             yield from resolve([arguments[inherited]]) if inherited in arguments else [inherited]
 
 
-def public_types(roots: Iterable[Origin]) -> dict[str, Origin]:
-    """Return all types that can be reached from the given definitions, by name, except errors and events.
+def public_types(roots: Collection[Origin]) -> dict[str, Origin]:
+    """Return the types that can be reached from the exported definitions and are not exported yet, by name.
 
     Raises:
         SystemExit: If two of them have the same name.
@@ -76,8 +76,12 @@ def public_types(roots: Iterable[Origin]) -> dict[str, Origin]:
         reached |= new
         pending += new
     types: dict[str, Origin] = {}
-    for module, name in sorted(reached):
-        if module in ("coord.errors", "coord.events") or is_type_variable(source(module), name):
+    for module, name in sorted(reached - set(roots)):
+        if (
+            module in ("coord.errors", "coord.events")
+            or name in source("coord.ops").imported
+            or is_type_variable(source(module), name)
+        ):
             continue
         if name in types:
             raise SystemExit(f"two public types are named {name}: in {types[name][0]} and in {module}")

@@ -7,11 +7,10 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Final
 
-from coord import aio
+from coord import KeyValue, aio
 from coord.console.masking import as_text
 from coord.console.page import PAGE_SIZE, PageRequest
 from coord.errors import Compacted, PermissionDenied
-from coord.types import KeyValue
 
 _BATCH: Final = 200
 _TIME_BUDGET: Final = 0.4

@@ -7,12 +7,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from coord import Instance
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.masking import address, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import UsageError
-from coord.types import Instance
 
 
 @dataclass(frozen=True, slots=True)

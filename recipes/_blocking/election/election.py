@@ -28,7 +28,7 @@ from coord.recipes._blocking.election.leader_only import work_as_leader
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes.election.candidacy import Candidacy, RoleTransition
 from coord.recipes.election.candidates import Candidate, Leader, Observer, as_leader, parse_candidates
-from coord.recipes.election.election import CandidateValue, P, R, S
+from coord.recipes.election.election import P, R, S
 from coord.recipes.election.leader_only import LeaderOnly, LeaderOnlyMethod
 
 
@@ -66,7 +66,7 @@ class Election(Contended[Leadership]):
 
     # --- leading
 
-    def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Leadership:
+    def campaign(self, value: str | bytes | None = None, *, timeout: Timeout = DEFAULT) -> Leadership:
         """Wait to become the leader and return the guard.
 
         Leadership lasts until the leader resigns or loses it, the client is closed, or the process exits, even if the
@@ -86,7 +86,7 @@ class Election(Contended[Leadership]):
         return leader
 
     @context_manager
-    def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
+    def lead(self, value: str | bytes | None = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
         """Return a context manager that campaigns on entry and resigns on exit. See `campaign`."""
         with run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout)) as leader:
             yield leader
@@ -118,7 +118,7 @@ class Election(Contended[Leadership]):
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, election_rules(self._key))
 
-    def _stored_value(self, value: CandidateValue) -> bytes:
+    def _stored_value(self, value: str | bytes | None) -> bytes:
         return describe_candidate(self._client) if value is None else to_bytes(value)
 
     @as_coroutine
@@ -168,7 +168,7 @@ class Election(Contended[Leadership]):
     # --- working as the leader
 
     def transitions(
-        self, value: CandidateValue = None, *, interval: Duration | None = None
+        self, value: str | bytes | None = None, *, interval: Duration | None = None
     ) -> Iterator[RoleTransition[Leadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
@@ -201,15 +201,15 @@ class Election(Contended[Leadership]):
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[Leadership, P], R], *, value: CandidateValue = None
+        self, function: Callable[Concatenate[Leadership, P], R], *, value: str | bytes | None = None
     ) -> LeaderOnly[P, R]: ...
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[S, Leadership, P], R], *, value: CandidateValue = None
+        self, function: Callable[Concatenate[S, Leadership, P], R], *, value: str | bytes | None = None
     ) -> Callable[Concatenate[S, P], R]: ...
 
-    def leader_only(self, function: Callable[..., R], *, value: CandidateValue = None) -> Callable[..., R]:
+    def leader_only(self, function: Callable[..., R], *, value: str | bytes | None = None) -> Callable[..., R]:
         """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 
         The function receives the guard as its first argument (after ``self`` or ``cls``) and must return when
