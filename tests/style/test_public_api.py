@@ -9,12 +9,19 @@ import pytest
 import coord
 import coord.aio
 from tests.style.sources import report
+from tools.api_listing import LISTING, listing
 
 MODULES = [coord, coord.aio, coord.types, coord.ops, coord.events]
 
 
 def exported(module: types.ModuleType) -> dict[str, object]:
     return {name: getattr(module, name) for name in vars(module).get("__all__") or module.__getattr__("__all__")}
+
+
+def test_the_api_matches_its_listing():
+    pinned, current = set(LISTING.read_text(encoding="utf-8").splitlines()), set(listing())
+    changes = [f"{'+' if line in current else '-'} {line}" for line in sorted(pinned ^ current)]
+    assert not changes, "\n".join(["the API has changed; to accept this, run `python -m tools.api_listing`", *changes])
 
 
 def test_both_interfaces_have_the_same_few_names():
@@ -40,7 +47,8 @@ def test_every_class_of_a_recipe_can_be_imported():
         each for module in (coord, coord.aio) for each in exported(module).values() if inspect.isfunction(each)
     ]
     results = {inspect.signature(each).return_annotation for each in functions if "_api" in each.__module__}
-    assert {name for name in results if name.isidentifier() and name != "Result"} <= set(dir(coord.types))
+    importable = {each.__name__ for module in MODULES for each in exported(module).values() if inspect.isclass(each)}
+    assert {name for name in results if name.isidentifier() and name != "Result"} <= importable
 
 
 @pytest.mark.parametrize("module", MODULES)
