@@ -134,8 +134,8 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
         owner = {"host": text, "task": text, "pid": 10**30, "since": float("inf")}
         run = {"outcome": "failed", "by": owner, "began": -1e99, "ended": float("nan"), "error": text}
         dead = add_dead_job(client, name, value, text)
-        client.config(name).update_stored({"field": text})
-        report = {"name": text, "error": text, "schema": text, "kept": [text], "revision": 1, "rejected": 10**30}
+        changed = client.config(name).update_stored({"field": text}).revision
+        report = {"name": text, "error": text, "schema": text, "kept": [text], "revision": 1, "rejected": changed}
         records: dict[str | bytes, str | bytes] = {
             b"raw/" + raw: value,
             b"%s/%x-1" % (raw, lease): json.dumps(owner),

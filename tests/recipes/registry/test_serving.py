@@ -164,9 +164,9 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
             assert not second.called.wait(0.3)
             old.close()
             until(second.called.is_set, "the second worker checks")
-            stored = one.get(registered.key)
+            (stored,) = one.range(registered.key).items
             assert stored.create_revision == registered.revision, "it was deleted in between"
-            assert parse_instance(stored, "orders", layout).available
+            assert parse_instance(stored, "orders", layout) == registered
             second.results.put(False)
             until(lambda: not any(each.available for each in view.instances), "one failure is enough")
 
