@@ -142,6 +142,7 @@ nav:
           - operations/local-server.md
           - operations/server.md
           - operations/cluster.md
+          - operations/secure-cluster.md
           - operations/certificates.md
           - operations/authentication.md
           - operations/backups.md
@@ -188,6 +189,7 @@ nav:
       - reference/troubleshooting.md
       - reference/cli.md
       - reference/commands.md
+      - reference/environment.md
       - reference/server-flags.md
       - reference/server-behavior.md
       - reference/stored-keys.md

@@ -104,7 +104,7 @@ class RequestError(CoordError):
         attempts: Number of attempts.
         unanswered: Number of attempts that were sent but got no response.
         elapsed: Duration of all attempts in seconds.
-        user: Name of the user that was logged in.
+        user: Name of the user, from the login or the client certificate.
     """
 
     code: int = 0
@@ -245,13 +245,18 @@ class PermissionDenied(RequestRefused):
     """The user's roles do not permit this request.
 
     Grant a role access to the keys, or use a namespace that the user may access.
+
+    Attributes:
+        keys: The keys and ranges in the request, including their namespace. The server does not say which it denied.
     """
+
+    keys: tuple[str, ...] = ()
 
 
 class AuthenticationFailed(RequestRefused):
     """The server did not accept the user name, password, token or certificate.
 
-    Check the credentials passed to `connect`, and the ``ETCDCTL_USER`` and ``ETCDCTL_PASSWORD`` variables.
+    Check the credentials passed to `connect`, and the ``COORD_USER`` and ``COORD_PASSWORD`` variables.
     """
 
 

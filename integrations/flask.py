@@ -20,8 +20,8 @@ class Coord:
     """Integrates coord with Flask: ``Coord(app)``, or in an application factory ``coord_extension.init_app(app)``.
 
     The application's config provides the arguments of `coord.configure`: ``COORD_URL`` (or ``COORD_ENDPOINTS``),
-    ``COORD_NAMESPACE``, ``COORD_TIMEOUT``, ``COORD_USER``, ``COORD_PASSWORD`` and ``COORD_TLS``. Missing ones are read
-    from the environment.
+    ``COORD_NAMESPACE``, ``COORD_TIMEOUT``, ``COORD_USER``, ``COORD_PASSWORD`` and ``COORD_TLS``. Without a URL, missing
+    ones are read from the environment.
     """
 
     def __init__(self, app: Flask | None = None) -> None:

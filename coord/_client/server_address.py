@@ -96,13 +96,16 @@ def is_embedded(url: object) -> bool:
 
 
 def same_server(*urls: str | Sequence[str] | None) -> bool:
-    """Whether the URLs are equal or have the same endpoints, regardless of spelling and credentials."""
+    """Whether the URLs are equal or have the same endpoints, regardless of spelling and credentials.
+
+    A ``file://`` URL matches only itself, because it also determines the namespace.
+    """
     if all(url == urls[0] for url in urls):
         return True
     try:
         targets = [address.parse(url if isinstance(url, str) else ",".join(url or ())) for url in urls]
     except (UsageError, TypeError):
-        return False  # missing, embedded or malformed
+        return False  # missing, embedded, a folder or malformed
     return len({frozenset(endpoint.address for endpoint in target.endpoints) for target in targets}) == 1
 
 
@@ -116,11 +119,9 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
         NotConfigured: If no endpoint is given and the local server is not allowed.
         LocalServerError: If an embedded server could not start, or the local server's directory is not private.
     """
-    use_variables = False
+    use_variables = url is None
     if url is None:
         url = endpoints_from_environment()
-        # If the two variables point to different clusters, etcdctl's password must not be sent to ours.
-        use_variables = {os.environ.get(name) or url for name in _VARIABLES} == {url}
     if url is None:
         check_allowed()
         local = LocalServer()

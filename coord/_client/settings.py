@@ -1,4 +1,4 @@
-"""Connection settings, combined from arguments, the URL and etcdctl's environment variables."""
+"""Connection settings, combined from arguments, the URL and the environment."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Final
 
 from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
@@ -16,6 +17,9 @@ from coord.errors import UsageError
 
 Password = str | Path | Callable[[], str]
 """A password, a file that contains it, or a function that returns it. It is read again before each login."""
+
+CREDENTIAL_VARIABLES: Final = ("COORD_USER", "COORD_PASSWORD", "COORD_CACERT", "COORD_CERT", "COORD_KEY")
+"""The variables for the fields of `Credentials`, in their order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +35,16 @@ class Credentials:
 
     @classmethod
     def from_environment(cls) -> Credentials:
-        """Read etcdctl's variables, such as ETCDCTL_USER. Empty ones count as unset."""
-        names = ("user", "password", "cacert", "cert", "key")
-        texts = {name: os.environ.get(f"ETCDCTL_{name.upper()}") or None for name in names}
-        insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
-        return cls(**texts, insecure_skip_tls_verify=insecure)
+        """Read coord's variables or, if none is set, etcdctl's. Empty ones count as unset."""
+        names, insecure = CREDENTIAL_VARIABLES, False
+        if not any(map(os.environ.get, names)):
+            ours, theirs = os.environ.get("COORD_ENDPOINTS"), os.environ.get("ETCDCTL_ENDPOINTS")
+            if ours and theirs and ours != theirs:
+                return cls()  # etcdctl's password is for another cluster
+            names = ("ETCDCTL_USER", "ETCDCTL_PASSWORD", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")
+            insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
+        user, password, cacert, cert, key = (os.environ.get(name) or None for name in names)
+        return cls(user, password, cacert, cert, key, insecure)
 
     @property
     def login(self) -> tuple[str | None, str | None]:
@@ -103,7 +112,7 @@ class Settings:
 def connection_settings(
     urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
 ) -> Settings:
-    """Build connection settings. Arguments override the URL. With `variables`, etcdctl's variables are defaults.
+    """Build connection settings. Arguments override the URL. With `variables`, the environment has the defaults.
 
     Raises:
         UsageError: If the endpoints are malformed, or contradict the other arguments.

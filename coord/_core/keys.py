@@ -31,6 +31,17 @@ def as_text(name: bytes) -> str:
     return name.decode("utf-8", "backslashreplace")
 
 
+def describe_range(key: bytes, range_end: bytes) -> str:
+    """Format a key or a range for a message."""
+    if not range_end:
+        return as_text(key)
+    if range_end == EVERYTHING:
+        return "all" if key in (b"", EVERYTHING) else f"from {as_text(key)}"
+    if range_end == prefix_end(key):
+        return f"prefix {as_text(key)}"
+    return f"[{as_text(key)}, {as_text(range_end)})"
+
+
 def prefix_end(prefix: bytes) -> bytes:
     """Return the end of the range that contains exactly the keys that start with `prefix`.
 

@@ -9,10 +9,12 @@ example, the lock service sends UNKNOWN, and the code for requests to a learner 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from coord import errors
-from coord._wire import statuses
+from coord._core.keys import describe_range
+from coord._wire import rpc_pb2, statuses
 from coord._wire.statuses import Status
 from coord.errors import RequestError
 
@@ -47,6 +49,7 @@ _STALE_TOKEN: Final = ErrorMapping(errors.AuthenticationFailed, login=True)
 _BUG: Final = ErrorMapping(errors.RequestError, maybe_applied=True, retryable=True)
 
 _UNREACHED_TEXT: Final = "no connection: "
+_KEYS_SHOWN: Final = 5
 
 NOT_TRUSTED: Final = "the server's certificate is not trusted: "
 NOT_ACCEPTED: Final = "the server does not accept the client's certificate: "
@@ -150,13 +153,14 @@ def lookup(status: Status) -> ErrorMapping:
     return _BY_CODE.get(status.code, _BUG)
 
 
-def error(status: Status, *, write: bool, sent: bool = True, **facts: Any) -> RequestError:
+def error(status: Status, *, write: bool, sent: bool = True, request: Any = None, **facts: Any) -> RequestError:
     """Create the error that a call raises if it is not retried.
 
     Args:
         status: The status of the last attempt.
         write: Whether the request can change the store.
         sent: False if the request definitely did not reach the server.
+        request: The request message, whose keys `PermissionDenied` names.
         facts: Attributes of the error, such as `endpoint` and `attempts`.
     """
     meaning = lookup(status)
@@ -167,6 +171,19 @@ def error(status: Status, *, write: bool, sent: bool = True, **facts: Any) -> Re
     where = f" ({facts['endpoint']})" if facts.get("endpoint") else ""
     if write and sent and meaning.maybe_applied:
         return errors.OutcomeUnknown(f"a write may or may not have taken effect: {text}{where}", **facts)
+    if meaning.kind is errors.PermissionDenied:
+        keys = facts["keys"] = tuple(dict.fromkeys(_keys_of(request)))
+        text += f" for user {facts['user']}" if facts.get("user") else ""
+        text += f" on {', '.join(keys[:_KEYS_SHOWN])}{', …' * (len(keys) > _KEYS_SHOWN)}" if keys else ""
     if meaning.kind is errors.Compacted:
         facts.setdefault("compact_revision", 0)
     return meaning.kind(f"{text}{where}", **facts)
+
+
+def _keys_of(request: Any) -> Iterator[str]:
+    if isinstance(request, rpc_pb2.TxnRequest):
+        operations = [getattr(each, each.WhichOneof("request")) for each in (*request.success, *request.failure)]
+        for each in (*request.compare, *operations):
+            yield from _keys_of(each)
+    elif hasattr(request, "key"):
+        yield describe_range(request.key, getattr(request, "range_end", b""))

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coord._core.keys import EVERYTHING, as_text
+from coord._core.keys import EVERYTHING, as_text, describe_range
 from coord._core.model import Access, Permission
-from coord._core.ops import span
 from coord._wire.statuses import ROOT_ROLE_MISSING
 from coord.cli import output
 from coord.cli.options import Options
@@ -251,20 +250,9 @@ def _permissions(options: Options, roles: Mapping[str, Sequence[Permission]]) ->
             "access": each.access.name.lower(),
             "key": as_text(each.key),
             "range_end": as_text(each.range_end),
-            "keys": _describe(each),
+            "keys": describe_range(each.key, each.range_end),
         }
         for name, permissions in roles.items()
         for each in (everything if name == "root" else permissions)
     ]
     output.records(options.json, "permissions", rows, ("role", "access", "keys"))
-
-
-def _describe(permission: Permission) -> str:
-    key, end = permission.key, permission.range_end
-    if not end:
-        return as_text(key)
-    if end == EVERYTHING:
-        return "all" if key in (b"", EVERYTHING) else f"from {as_text(key)}"
-    if (key, end) == span(key, prefix=True):
-        return f"prefix {as_text(key)}"
-    return f"[{as_text(key)}, {as_text(end)})"

@@ -17,6 +17,7 @@ try:
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509.oid import ExtendedKeyUsageOID
 except ImportError as error:
     raise UsageError("creating certificates requires the tls extra: pip install 'coord[tls]'") from error
 
@@ -57,14 +58,14 @@ def create_ca(ca: Path) -> None:
 
 def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) -> None:
     """Create a client certificate. With `hosts`, it is also their server certificate. An existing key is kept."""
-    purposes = [x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+    purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     extensions: list[x509.ExtensionType] = [
         x509.BasicConstraints(ca=False, path_length=None),
         _key_usage(ca=False),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(_read_key(ca).public_key()),
     ]
     if hosts:
-        purposes.append(x509.ExtendedKeyUsageOID.SERVER_AUTH)
+        purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
         extensions.append(x509.SubjectAlternativeName(map(_alternative_name, hosts)))
     extensions.append(x509.ExtendedKeyUsage(purposes))
     _sign(ca, owner, _name(common_name), _own_key(owner).public_key(), extensions)

@@ -1,4 +1,4 @@
-"""coord get, put, del and watch, with the options and the output of etcdctl."""
+"""coord get, put, del and watch, with the common options and the output of etcdctl."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ import os
 import sys
 import warnings
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -65,14 +66,12 @@ class _Root(Index):
 @click.option(
     "--command-timeout", type=DURATION, default="5s", envvar="ETCDCTL_COMMAND_TIMEOUT", help="Request timeout."
 )
-@click.option("--user", envvar="ETCDCTL_USER", help="User, as NAME or NAME:PASSWORD.")
-@click.option("--password", envvar="ETCDCTL_PASSWORD", help="Password of the user.")
-@click.option("--cacert", metavar="FILE", envvar="ETCDCTL_CACERT", help="CA certificates (PEM).")
-@click.option("--cert", metavar="FILE", envvar="ETCDCTL_CERT", help="Client certificate (PEM).")
-@click.option("--key", metavar="FILE", envvar="ETCDCTL_KEY", help="Key of the client certificate (PEM).")
-@click.option(
-    SKIP_VERIFY, is_flag=True, envvar="ETCDCTL_INSECURE_SKIP_TLS_VERIFY", help="Accept any server certificate."
-)
+@click.option("--user", help="User, as NAME or NAME:PASSWORD.")
+@click.option("--password", help="Password of the user.")
+@click.option("--cacert", metavar="FILE", help="CA certificates (PEM).")
+@click.option("--cert", metavar="FILE", help="Client certificate (PEM).")
+@click.option("--key", metavar="FILE", help="Key of the client certificate (PEM).")
+@click.option(SKIP_VERIFY, is_flag=True, help="Accept any server certificate.")
 @click.version_option(__version__, message="coord %(version)s", help="Print coord's version and exit.")
 @click.pass_context
 def app(
@@ -87,7 +86,12 @@ def app(
     """Locks, service discovery and configuration on etcd, with a bundled server."""
     if endpoints == "":  # an unset shell variable must not select the local server
         raise click.BadParameter("it is empty", param_hint="--endpoints")
-    context.obj = Options(endpoints, write_out == "json", namespace, command_timeout, Credentials(**login))
+    given = {name: value for name, value in login.items() if value not in (None, False)}
+    is_folder = (endpoints or "").startswith("file://")
+    if is_folder and given.keys() - {"user", "password"}:
+        raise click.UsageError("options for TLS cannot be used with file://, because the folder has the certificates")
+    credentials = replace(Credentials() if is_folder else Credentials.from_environment(), **given)
+    context.obj = Options(endpoints, write_out == "json", namespace, command_timeout, credentials)
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -62,8 +62,8 @@ def ui(
     if not options.endpoints:
         check_allowed()  # otherwise only the first page would report it
     endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
-    if certificate_user and not (tls and tls.cert):
-        raise click.UsageError("--certificate-user requires --cert, --key and https endpoints")
+    if certificate_user and not (tls and tls.cert) and not (endpoints or "").startswith("file://"):
+        raise click.UsageError("--certificate-user requires --cert, --key and https endpoints, or a file:// URL")
     with ExitStack() as stack:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = stack.enter_context(socket.create_server((host, port), family=family))

@@ -34,6 +34,7 @@ class Account:
         client: The user's client.
         blocking_client: For reads that run in a thread, because parsing thousands of records would delay every page.
         user: The name of the user; None if the cluster has no users.
+        login: The same name if the user has logged in with a password; None for a certificate.
         ended: Whether authentication has been turned on or off since the account was opened.
         last_contact: The Unix time at which the cluster last served a read.
         pages: The variables of recently shown pages, and their Unix times.
@@ -46,7 +47,7 @@ class Account:
     def __init__(
         self, user: str | None, options: Mapping[str, Any], *, check_auth: bool, replay_turn: asyncio.Lock
     ) -> None:
-        self.user = user
+        self.user, self.login = user, options.get("user")
         self.client, self.blocking_client = aio.Client(**options), Client(**options)
         self.ended, self.last_contact = False, time.time()
         self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}

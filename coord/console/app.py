@@ -19,11 +19,11 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from coord import Tls
+from coord import Client, Tls
 from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
-from coord.console.commands import connection_options
+from coord.console.commands import connection_options, endpoints_of
 from coord.console.formatting import FILTERS, decode_params, encode_params
 from coord.console.masking import MASK, Values, clip
 from coord.console.page import Action, PageRequest, View, audit_log
@@ -83,7 +83,8 @@ class Console:
         certificate_user: Let everyone who has the token act as the user of the client certificate, without a login.
 
     Raises:
-        UsageError: If the token is shorter than 16 characters, or `public_url` is malformed.
+        UsageError: If the token is shorter than 16 characters, `public_url` is malformed, or a ``file://`` folder is
+            incomplete.
     """
 
     def __init__(
@@ -110,7 +111,11 @@ class Console:
         self._namespace = os.environ.get("COORD_NAMESPACE", "") if namespace is None and url is None else namespace
         options = {"url": url, "namespace": namespace, "tls": tls, "timeout": 5}
         self._accounts = Accounts(options, require_users=require_users)
-        self._certificate_user = certificate_user and tls is not None and tls.cert is not None
+        has_certificate = tls is not None and tls.cert is not None
+        if endpoints_of(url).startswith("file://"):
+            with Client(url, namespace=namespace) as client:  # reads the folder without connecting
+                self._namespace, has_certificate = client.namespace.decode("utf-8", "surrogateescape"), True
+        self._certificate_user = certificate_user and has_certificate
         self._logins = LoginLimit()
         self._connection_options = connection_options(url, tls)
         self._sessions: dict[str, BrowserSession] = {}
@@ -326,7 +331,7 @@ class Console:
 
     def _global_options(self, account: Account) -> list[str]:
         """Return the options that make a `coord` command act on the same data, as the same user."""
-        values = {"namespace": account.client.namespace.decode("utf-8", "surrogateescape"), "user": account.user}
+        values = {"namespace": account.client.namespace.decode("utf-8", "surrogateescape"), "user": account.login}
         return self._connection_options + [f"--{name}={value}" for name, value in values.items() if value]
 
     def _error(self, request: Request, session: BrowserSession, status: int, error: object) -> Response:

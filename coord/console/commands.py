@@ -40,10 +40,15 @@ class Command:
         return ""
 
 
+def endpoints_of(url: str | Sequence[str] | None) -> str:
+    """Return the endpoints that a client with this URL uses; empty for the local server."""
+    url = url or os.environ.get("COORD_ENDPOINTS") or os.environ.get("ETCDCTL_ENDPOINTS") or ()
+    return url if isinstance(url, str) else ",".join(url)
+
+
 def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list[str]:
     """Return the global options that select the console's cluster. Passwords and PEM contents are left out."""
-    url = url or os.environ.get("COORD_ENDPOINTS") or os.environ.get("ETCDCTL_ENDPOINTS") or ()
-    endpoints = url if isinstance(url, str) else ",".join(url)
+    endpoints = endpoints_of(url)
     options = [f"--endpoints={_without_credentials(endpoints)}"] if endpoints else []
     if tls is not None:
         files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
@@ -57,4 +62,4 @@ def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list
 
 
 def _without_credentials(endpoints: str) -> str:
-    return ",".join(re.sub(r"^(?!\s*unixs?:/)(\s*\w+://)?.*@", r"\1", each) for each in endpoints.split(","))
+    return ",".join(re.sub(r"^(?!\s*(?:unixs?|file):/)(\s*\w+://)?.*@", r"\1", each) for each in endpoints.split(","))

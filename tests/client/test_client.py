@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import coord
 from coord import Client
 from coord._client.address import Endpoint
 from coord._client.settings import connection_settings
@@ -36,7 +37,7 @@ def test_arguments_win_over_the_url() -> None:
     assert connection_settings("http://me@a:1", None, "x", None).password == "x"
 
 
-def test_the_variables_of_etcdctl_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     def settings(*url: str, **arguments: Any) -> tuple[Any, ...]:
         with Client(*url, **arguments) as client:
             found = client._core.settings
@@ -54,6 +55,16 @@ def test_the_variables_of_etcdctl_go_with_endpoints_from_the_environment(monkeyp
     assert settings(user="you")[2] is None
     monkeypatch.setenv("COORD_ENDPOINTS", "b:1")
     assert settings() == (False, None, None, None)
+    monkeypatch.delenv("COORD_ENDPOINTS")
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "a:1")
+    monkeypatch.setenv("COORD_CACERT", "ca.crt")  # one of coord's variables turns off all of etcdctl's
+    assert settings() == (True, None, None, Tls("ca.crt"))
+    for name, value in {"USER": "you", "PASSWORD": "x", "CERT": "c", "KEY": "k"}.items():
+        monkeypatch.setenv(f"COORD_{name}", value)
+    assert settings() == (True, "you", "x", Tls("ca.crt", "c", "k"))
+    assert settings("a:1") == (False, None, None, None)
+    coord.configure("b:1")
+    assert settings() == (False, None, None, None), "a child process would send the password to another cluster"
 
 
 @pytest.mark.parametrize("endpoints", ["", [], "ftp://a"])

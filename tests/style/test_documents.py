@@ -36,6 +36,14 @@ def test_all_flags_of_the_proxies_are_documented() -> None:
     assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
 
+def test_all_environment_variables_are_documented() -> None:
+    accessed = r"""(?:os\.environ(?:\.\w+\(|\[)|getenv\(|envvar=)"(\w+)"|"((?:COORD|ETCDCTL|ETCD_LOCK)_[A-Z_]+)\""""
+    files = [path for folder in ("coord", "recipes", "integrations") for path in (ROOT / folder).rglob("*.py")]
+    used = {"".join(match) for path in files for match in re.findall(accessed, path.read_text(encoding="utf-8"))}
+    documented = set(re.findall(r"`([A-Z][A-Z_]+|container)`", text("docs/reference/environment.md")))
+    assert used == documented - {"NAME", "ERROR", "ETCD_DATA_DIR", "ETCD_CONFIG_FILE"}
+
+
 def test_all_commands_are_documented() -> None:
     page = text("docs/reference/cli.md")
     for name in (name for section in SECTIONS.values() for name in section):

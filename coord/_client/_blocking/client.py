@@ -78,11 +78,12 @@ class Client(ClientBase, Recipes):
 
     Args:
         url: One or more endpoints, as a list or separated by commas: ``http://``, ``https://``, ``unix://``,
-            ``etcd://a,b``, ``memory://`` or ``embedded://PATH``. Defaults to ``COORD_ENDPOINTS``, then
-            ``ETCDCTL_ENDPOINTS``, then the local server. If the endpoints come from the environment, etcdctl's
-            variables also provide the defaults for `user`, `password` and `tls`.
+            ``etcd://a,b``, ``memory://`` or ``embedded://PATH``. ``file:///PATH`` names a folder from ``coord cluster
+            add-user``, which has the endpoints, `tls` and `namespace`. Defaults to ``COORD_ENDPOINTS``, then
+            ``ETCDCTL_ENDPOINTS``, then the local server. If the endpoints come from the environment, variables such as
+            ``COORD_USER`` also provide the defaults for `user`, `password` and `tls`, except for a folder.
         namespace: A prefix for all keys, including recipe keys. It is stripped from keys in results. If `url` is None,
-            defaults to ``COORD_NAMESPACE``.
+            defaults to ``COORD_NAMESPACE``. If it is empty, that of a ``file://`` folder applies.
         timeout: The default timeout for all calls.
         user: The user name, if authentication is enabled.
         password: The user's password. For a rotating password, pass the `pathlib.Path` of a file that contains it, or a
@@ -90,7 +91,7 @@ class Client(ClientBase, Recipes):
         tls: Certificates for https endpoints.
 
     Raises:
-        UsageError: If the URL or an argument is malformed.
+        UsageError: If the URL or an argument is malformed, or a ``file://`` folder is incomplete.
         NotConfigured: If no endpoint is given and the local server is not allowed.
     """
 

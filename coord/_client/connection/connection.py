@@ -45,6 +45,9 @@ READ_SHARE: Final = 1 / 2
 """Fraction of the remaining time allowed for a read's response. A write waits until its deadline, because giving up
 earlier would needlessly leave its outcome unknown."""
 
+REQUIRE_LEADER: Final = (("hasleader", "true"),)
+"""Metadata that makes a leaderless member reject a call or close a stream, instead of going silent."""
+
 
 def _parse(method: Method, answer: bytes | Status) -> Any:
     """Parse a response message.
@@ -395,7 +398,7 @@ class AsyncConnection(_AsyncOwner):
         for password in passwords:
             request = methods.AUTHENTICATE.request(name=login.user, password=password)
             try:
-                response = await self._exchange(pool, methods.AUTHENTICATE, request, until, ())
+                response = await self._exchange(pool, methods.AUTHENTICATE, request, until, REQUIRE_LEADER)
             except TransportError as failure:
                 if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
                     continue

@@ -52,6 +52,7 @@ class Attempts:
         endpoint: The endpoint of the current attempt.
         history: The known cluster state before the first attempt.
         started: The call's start time.
+        user: The user's name, for errors.
         login_generation: Identifies the token that the current attempt uses.
         count: Number of failed attempts.
         unanswered: Number of failed attempts that may have been applied.
@@ -69,6 +70,7 @@ class Attempts:
     endpoint: Endpoint
     history: Mark
     started: float
+    user: str = ""
     login_generation: int = 0
     count: int = 0
     unanswered: int = 0
@@ -132,6 +134,8 @@ class Attempts:
             failure.status,
             write=self.call.write,
             sent=failure.sent,
+            request=self.call.request,
+            user=self.user,
             endpoint=self.endpoint.address,
             attempts=self.count,
             unanswered=self.unanswered,

@@ -30,6 +30,7 @@ class Core:
 
     Attributes:
         settings: The connection settings.
+        user: The user's name, for errors.
         history: Shared with the other connections of the client.
         endpoints: Which endpoints work.
         login: User and token.
@@ -40,6 +41,7 @@ class Core:
 
     def __init__(self, settings: Settings, history: History | None, *, patient: bool = False) -> None:
         self.settings = settings
+        self.user = settings.identity
         self.history = history or History()
         self.patient = patient or len(settings.endpoints) == 1
         self.closed = False
@@ -80,7 +82,7 @@ class Core:
             text = "the deadline passed before the request was sent"
             raise CallTimeout(text, code=statuses.DEADLINE_EXCEEDED, text="", endpoint="", attempts=0)
         endpoint = pinned or self.endpoints.current or self.endpoints.choose(started)
-        return Attempts(call, deadline, once, pinned is not None, endpoint, self.history.mark, started)
+        return Attempts(call, deadline, once, pinned is not None, endpoint, self.history.mark, started, self.user)
 
     def until(self, attempts: Attempts, share: float) -> float | None:
         """Return the deadline for a step, limited to this fraction of the remaining time if there are other endpoints.

@@ -20,7 +20,7 @@ from coord._client.default_client.settings import (
     newest_choice,
     same_keys,
     settings_of,
-    url_of,
+    shared_url,
 )
 from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
 from coord._client.settings import Password
@@ -59,7 +59,7 @@ def configure(
     ```
 
     This also sets ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE`` for child processes. Credentials are passed only to
-    forked children and `multiprocessing` workers.
+    forked children and `multiprocessing` workers, unless they are in a ``file://`` folder.
 
     Raises:
         UsageError: If an argument is malformed, or a default client with other settings is in use.
@@ -206,7 +206,7 @@ def publish() -> None:
         if choice := newest_choice():
             inheritance.export(settings_of(choice.client)["url"], choice.client.namespace)
         else:
-            inheritance.export(url_of(_default) if "url" in configured else None, configured.get("namespace"))
+            inheritance.export(shared_url(_default) if "url" in configured else None, configured.get("namespace"))
     _handover.install()
 
 
@@ -225,8 +225,9 @@ def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
     if not used:
         configure(**settings)
     for client in used:
-        is_same = same_server(wanted or url_of(client), url_of(client))
-        if not is_same or settings.get("namespace", client.namespace) != client.namespace:
+        folder = client._server_address.folder
+        namespace = settings.get("namespace", client.namespace) or (folder.namespace if folder else b"")
+        if not same_server(wanted or shared_url(client), shared_url(client)) or namespace != client.namespace:
             raise already_in_use(client)
     return _handover
 

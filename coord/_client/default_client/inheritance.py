@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coord._client.server_address import endpoints_from_environment, same_server
+from coord._client.settings import CREDENTIAL_VARIABLES
 from coord.errors import NotConfigured
 
 _exported: Final[dict[str, tuple[str | None, str]]] = {}
@@ -21,10 +22,14 @@ _exported: Final[dict[str, tuple[str | None, str]]] = {}
 def export(url: str | None, namespace: bytes | None) -> None:
     """Set the variables. None restores the original value. The URL must not contain a password."""
     _set("COORD_NAMESPACE", None if namespace is None else os.fsdecode(namespace))
-    _set("COORD_ENDPOINTS", None)
+    for name in ("COORD_ENDPOINTS", *CREDENTIAL_VARIABLES):
+        _set(name, None)
+    original = endpoints_from_environment()
     # The original value may contain credentials, or cause etcdctl's credentials to be used.
-    if url is not None and not same_server(url, endpoints_from_environment()):
+    if url is not None and not same_server(url, original):
         _set("COORD_ENDPOINTS", url)
+        for name in CREDENTIAL_VARIABLES if original else ():  # they are for the original cluster
+            _set(name, "")
 
 
 def _set(name: str, value: str | None) -> None:

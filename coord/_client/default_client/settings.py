@@ -72,11 +72,17 @@ def url_of(client: Any) -> str:
     return ",".join(endpoint.url for endpoint in client._core.settings.endpoints)
 
 
+def shared_url(client: Any) -> str:
+    """Return the URL to pass on to other clients and processes. A ``file://`` URL lets them use the same files."""
+    folder = client._server_address.folder
+    return url_of(client) if folder is None else str(folder.url)
+
+
 def settings_of(client: Any) -> dict[str, Any]:
     """Return the arguments for another client with the same server, namespace and user."""
     settings = client._core.settings
     return {
-        "url": None if client._server_address.local else url_of(client),
+        "url": None if client._server_address.local else shared_url(client),
         "namespace": client.namespace,
         "timeout": client.timeout,
         "user": settings.user,

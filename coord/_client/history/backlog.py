@@ -93,7 +93,7 @@ class AsyncBacklog:
                 if deadline is not None and clock.now() > deadline:
                     raise CallTimeout(f"the server did not continue the replay for {self._silence:g} s")
             elif reply.canceled:
-                raise _cancellation(reply)
+                raise _cancellation(reply, self._connection.core.user)
             elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
                 on_progress(self._add(reply))
                 deadline, quiet_at = self._deadline(), clock.now() + quiet
@@ -120,9 +120,9 @@ class AsyncBacklog:
             return ""
 
 
-def _cancellation(reply: rpc_pb2.WatchResponse) -> Exception:
+def _cancellation(reply: rpc_pb2.WatchResponse, user: str) -> Exception:
     if reply.compact_revision:
         return error_mapping.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
     if reply.cancel_reason.endswith(statuses.PERMISSION_DENIED_STATUS.text):
-        return error_mapping.error(statuses.PERMISSION_DENIED_STATUS, write=False)
+        return error_mapping.error(statuses.PERMISSION_DENIED_STATUS, write=False, user=user)
     return Unavailable(f"the server cancelled the replay: {reply.cancel_reason}")

@@ -8,12 +8,14 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from coord._client.address import Endpoint
 from coord._client.operations.findings import Finding
 from coord._client.tls import Tls, read_file, ssl_context
 from coord._core.model import Alarm, ClusterMember, KeyspaceHash, ServerStatus
+from coord._wire import frames
 
 DEFAULT_QUOTA: Final = 2 * 1024**3  # assumed for etcd before 3.6, which does not report its quota
 QUOTA_WARNING: Final = 0.8
@@ -102,15 +104,8 @@ def check_certificates(endpoints: Sequence[Endpoint], tls: Tls, timeout: float |
     """Check the expiry dates of the servers' certificates and of the client's own. This blocks."""
     findings: list[Finding] = []
     for endpoint in endpoints:
-        host, _, port = endpoint.address.rpartition(":")
-        if not port.isdecimal():
-            continue
-        host = host.strip("[]")
-        with (
-            suppress(OSError),  # the connectivity check reports failed handshakes
-            socket.create_connection((host, int(port)), timeout) as plain,
-            ssl_context(tls).wrap_socket(plain, server_hostname=tls.server_name or host) as connection,
-        ):
+        # The connectivity check reports failed handshakes.
+        with suppress(OSError), _handshake(endpoint, tls, timeout) as connection:
             if date := (connection.getpeercert() or {}).get("notAfter"):
                 findings += _check_expiry("endpoint", endpoint.address, "server", ssl.cert_time_to_seconds(str(date)))
     with suppress(ImportError):  # the standard library cannot parse certificate files
@@ -122,6 +117,31 @@ def check_certificates(endpoints: Sequence[Endpoint], tls: Tls, timeout: float |
                 # A chain is valid until its first certificate expires, and a bundle of CAs until its last one does.
                 findings += _check_expiry("cluster", "", role, (max if role == "CA" else min)(dates).timestamp())
     return findings
+
+
+def check_unused_certificates(endpoint: Endpoint, tls: Tls, timeout: float | None) -> list[Finding]:
+    """Check whether a cluster without authentication rejects clients that have no certificate. This blocks."""
+    with suppress(OSError):  # an unreachable server shows nothing
+        with (
+            suppress(ssl.SSLError, ConnectionResetError, BrokenPipeError),
+            _handshake(endpoint, replace(tls, cert=None, key=None), timeout) as connection,
+        ):
+            connection.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0, b""))
+            if connection.recv(1):  # in TLS 1.3, a rejection arrives only after the handshake
+                return []
+        message = "client certificates are required, but authentication is disabled, so each of them has full access"
+        advice = "Run coord cluster add-user for each application, or coord auth enable."
+        return [Finding("warning", "authentication", "cluster", "", message, advice)]
+    return []
+
+
+def _handshake(endpoint: Endpoint, tls: Tls, timeout: float | None) -> ssl.SSLSocket:
+    if endpoint.address.startswith("unix:"):
+        raise OSError("only TCP endpoints are checked")
+    host, _, port = endpoint.address.rpartition(":")
+    host = host.strip("[]")
+    with socket.create_connection((host, int(port)), timeout) as plain:
+        return ssl_context(tls).wrap_socket(plain, server_hostname=tls.server_name or host)
 
 
 def _check_expiry(kind: str, name: str, role: str, expiry: float) -> Iterator[Finding]:

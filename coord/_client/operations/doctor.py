@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final
 
 from coord._client import calls
@@ -16,6 +17,7 @@ from coord._client.operations.cluster_checks import (
     check_hashes,
     check_members,
     check_status,
+    check_unused_certificates,
 )
 from coord._client.operations.findings import Finding
 from coord._client.operations.inventory import MAX_SCANNED_KEYS, async_read_inventory
@@ -37,7 +39,17 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import async_in_thread
 from coord._wire import convert, methods
-from coord.errors import ClusterReset, Compacted, CoordError, PermissionDenied, RequestRefused, UsageError
+from coord._wire.statuses import NO_LEADER
+from coord.errors import (
+    CallTimeout,
+    ClusterReset,
+    Compacted,
+    CoordError,
+    PermissionDenied,
+    RequestRefused,
+    Unavailable,
+    UsageError,
+)
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
@@ -52,6 +64,12 @@ from coord.recipes.registry.discover import async_instances
 SLOW_READ_SECONDS: Final = 0.1
 BACKLOG_SECONDS: Final = 10.0
 SEVERITIES: Final = ("error", "warning", "info")
+
+
+def _has_responded(result: ServerStatus | CoordError) -> bool:
+    """A member also counts if it denies its status, or cannot log the user in because it has no leader."""
+    is_leaderless = isinstance(result, Unavailable) and result.text == NO_LEADER.text
+    return is_leaderless or isinstance(result, ServerStatus | PermissionDenied)
 
 
 class AsyncDoctor:
@@ -70,6 +88,7 @@ class AsyncDoctor:
         """Return the findings, most severe first."""
         try:
             if await self._check_servers() and await self._check_reads():
+                await self._check_authentication()
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(await self._caller.run(calls.alarms(), self._timeout))
                 if hashes:
@@ -87,11 +106,9 @@ class AsyncDoctor:
     async def _check_servers(self) -> bool:
         """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
         results = {each.address: await self._status(each.address) for each in self._settings.endpoints}
-        reachable = any(
-            not isinstance(result, CoordError) or isinstance(result, PermissionDenied) for result in results.values()
-        )
+        reachable = any(map(_has_responded, results.values()))
         for address, result in results.items():
-            if isinstance(result, CoordError) and not isinstance(result, PermissionDenied):
+            if not _has_responded(result):
                 advice = "Check that the server is running, and the address, TLS settings and credentials."
                 self._findings.append(
                     Finding(
@@ -119,11 +136,24 @@ class AsyncDoctor:
         self._asked[endpoint.address] = endpoint
         call = calls.status(endpoint.address)
         try:
-            with suppress(ClusterReset):  # raised once for each change of the cluster ID, which is compared later
+            try:
                 return await self._caller.run(call, self._timeout, endpoint)
-            return await self._caller.run(call, self._timeout, endpoint)
+            except ClusterReset:  # raised once for each change of the cluster ID, which is compared later
+                return await self._caller.run(call, self._timeout, endpoint)
+            except CallTimeout:
+                if self._settings.user is None:
+                    raise
+                # The last attempt to log in may have had no time left to learn that there is no leader.
+                return await self._caller.run(call, 0, endpoint)
         except (*TRANSIENT, RequestRefused) as error:
             return error
+
+    async def _check_authentication(self) -> None:
+        endpoint, tls = self._caller.endpoint(None), self._settings.tls
+        if endpoint.secure and tls is not None and tls.cert is not None:
+            with suppress(RequestRefused):  # etcd 3.4 lacks the call, and some later releases allow it only to root
+                if not await self._caller.run(calls.query(methods.AUTH_STATUS, attrgetter("enabled")), self._timeout):
+                    self._findings += await async_in_thread(check_unused_certificates, endpoint, tls, self._timeout)
 
     async def _check_reads(self) -> bool:
         """Time linearizable reads, which need a quorum. Return False if they fail."""

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection, Stream
-from coord._client.connection.connection import AsyncConnection, AsyncStream, StreamEnded
+from coord._client.connection.connection import REQUIRE_LEADER, AsyncConnection, AsyncStream, StreamEnded
 from coord._client.http2.waker import Waker
 from coord._client.unexpected import unexpected
 from coord._client.watch_stream.inbox import Inbox
@@ -50,9 +50,6 @@ _OPEN_SECONDS: Final = 5.0
 _VERIFY_SECONDS: Final = 5.0
 _JOIN_SECONDS: Final = 2.0
 
-_REQUIRE_LEADER: Final = (("hasleader", "true"),)
-"""Stream metadata that makes a leaderless member close the stream instead of going silent."""
-
 
 async def _awaited(value: Any) -> Any:
     """The return value of a connection method, which is a coroutine under asyncio."""
@@ -71,8 +68,9 @@ class _Hub(ABC):
         connection.history.on_lost(self._cluster_reset)
 
     def _reset(self) -> None:
-        authenticated = self._connection.core.settings.user is not None
-        self._machine = WatchMachine(namespace=self._namespace, authenticated=authenticated)
+        core = self._connection.core
+        authenticated = core.settings.user is not None
+        self._machine = WatchMachine(namespace=self._namespace, authenticated=authenticated, user=core.user)
         self._inboxes: dict[int, Inbox] = {}  # includes watchers not yet added to the state machine
         self._queued_steps: deque[Callable[[], None]] = deque()
         self._waker: Any = None  # a `Waker` or an `AsyncMailbox`; in asyncio, the first watch creates it
@@ -192,7 +190,7 @@ class _Hub(ABC):
         try:
             return await _awaited(
                 self._connection.open_stream(
-                    methods.WATCH, deadline=deadline, metadata=_REQUIRE_LEADER, waker=self._waker
+                    methods.WATCH, deadline=deadline, metadata=REQUIRE_LEADER, waker=self._waker
                 )
             )
         except CoordError:

@@ -171,7 +171,7 @@ class WatchMachine:
         last_error: Why the stream is not open; None if it is healthy.
     """
 
-    def __init__(self, *, namespace: bytes = b"", authenticated: bool = False) -> None:
+    def __init__(self, *, namespace: bytes = b"", authenticated: bool = False, user: str = "") -> None:
         self.watchers: dict[int, _Watcher] = {}
         self.paused: set[int] = set()
         self.outgoing: deque[rpc_pb2.WatchRequest] = deque()
@@ -180,6 +180,7 @@ class WatchMachine:
         self.last_error: CoordError | None = None
         self._namespace = namespace
         self._authenticated = authenticated
+        self._user = user
         self._by_id: dict[int, _Watcher] = {}
         self._queue: deque[int] = deque()  # tokens to be created, in order; may contain tokens of removed watchers
         self._creating: int | None = None  # one create at a time, because replies carry no request ID
@@ -339,7 +340,10 @@ class WatchMachine:
         if reply.compact_revision or text == statuses.WATCH_COMPACTED:
             error = error_mapping.error(statuses.COMPACTED, write=False, compact_revision=reply.compact_revision)
         elif text == statuses.PERMISSION_DENIED_STATUS.text:
-            error = error_mapping.error(statuses.PERMISSION_DENIED_STATUS, write=False)
+            request = create_request(watcher.spec, 0, self._namespace).create_request
+            error = error_mapping.error(
+                statuses.PERMISSION_DENIED_STATUS, write=False, request=request, user=self._user
+            )
         elif text:
             error = error_mapping.error(Status(statuses.UNKNOWN, text), write=False)
         else:

@@ -12,6 +12,7 @@ import pytest
 
 import coord
 from coord import events
+from coord._client import calls
 from coord._client.connection import failover
 from coord._client.connection.endpoints import Endpoints
 from coord._client.http2 import dialing
@@ -19,7 +20,7 @@ from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
 from coord._core.clock import now
 from coord._core.model import EventKind
-from coord._wire import statuses
+from coord._wire import methods, statuses
 from coord.testing.proxy import Link, Proxy
 from coord.testing.server import FaultyServer
 from tests.client.answering import Answering
@@ -120,6 +121,17 @@ def test_a_write_is_not_repeated_but_later_calls_move(
     members.first.set_link(Link.DOWN)
     assert f.do(f.client.get("k")).version == 2
     assert not members.repeated
+
+
+def test_a_write_that_leaves_a_silent_member_may_still_be_applied_there(members: Members) -> None:
+    with coord.connect(members.urls, timeout=SECONDS) as client:
+        client.put("k", "v")
+        members.first.set_link(Link.DOWN)
+        write = calls.change(methods.KV_PUT, calls.no_result, key=b"k", value=b"w")._replace(repeatable=True)
+        with pytest.raises(coord.OutcomeUnknown):
+            client._connection.unary(write, deadline=now() + SECONDS)
+        members.first.set_link(Link.UP)
+        until(lambda: [kv.version for kv in members.direct.range("k").items] == [2], "it is applied exactly once")
 
 
 def test_a_slow_cluster_gets_each_request_once(f: AnyClient, members: Members) -> None:

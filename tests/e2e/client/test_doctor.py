@@ -105,3 +105,5 @@ def test_lost_members(server_kind: str) -> None:
             assert warning.advice.endswith(f"coord member remove {gone:x}")
             followers[1].kill()
             until(lambda: ("error", "quorum") in found(client, 0.5), "the quorum to be lost")
+        with coord.connect(leader.endpoint, user="root", password="secret") as client:  # a login needs a quorum
+            until(lambda: found(client, 0.5) == {("error", "quorum")}, "the quorum is blamed instead of the member")

@@ -36,6 +36,13 @@ ip -n n{0} address add 192.0.2.{0}/24 dev eth0
 ip -n n{0} link set eth0 up
 ip -n n{0} link set lo up
 """
+_ETC = """
+mkdir -p /run/etc
+mount --rbind /etc /run/etc
+mount -t tmpfs none /etc
+ln -s /run/etc/* /etc
+rm -f /etc/coord
+"""
 _READ_ONLY = """
 for folder in / /tmp /var/tmp /dev/shm /run /var/lib /srv; do
     if mountpoint -q $folder; then mount -o remount,bind,ro $folder; fi
@@ -102,12 +109,16 @@ class Host(ExitStack):
     def start(
         self, name: str, command: Sequence[str], variables: Mapping[str, str], mounts: Mapping[str, Path], user: int
     ) -> Container:
-        """Start a container. Its name gets a new address each time. Mounts must be in /var/lib or /srv."""
+        """Start a container. Its name gets a new address each time. Mounts must be in /var/lib, /srv, /etc or
+        /run/secrets."""
         self._count += 1
         assert self.succeeds("sh", "-ec", _CABLE.format(self._count))
         self._addresses[name] = f"192.0.2.{self._count}"
         (self.home / "hosts").write_text("".join(f"{address} {each}\n" for each, address in self._addresses.items()))
-        script = "".join(f"mount -t tmpfs none {folder}\n" for folder in {Path(target).parent for target in mounts})
+        parents = {str(Path(target).parent) for target in mounts}
+        script = "".join(
+            _ETC if each == "/etc" else f"mkdir -p {each}; mount -t tmpfs none {each}\n" for each in parents
+        )
         for target, source in mounts.items():
             script += f"{'mkdir' if source.is_dir() else 'touch'} {target}; mount --bind {source} {target}\n"
         script += f"{_READ_ONLY}exec unshare --map-user={user} --map-group={user} {shlex.join(command)}"

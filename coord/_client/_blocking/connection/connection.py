@@ -11,7 +11,15 @@ from typing import Any, NoReturn
 from coord._client._blocking.connection.failover import Failover
 from coord._client.address import Endpoint
 from coord._client.calls import Call, no_result
-from coord._client.connection.connection import CONNECT_SHARE, READ_SHARE, StreamEnded, T, _Owner, _parse
+from coord._client.connection.connection import (
+    CONNECT_SHARE,
+    READ_SHARE,
+    REQUIRE_LEADER,
+    StreamEnded,
+    T,
+    _Owner,
+    _parse,
+)
 from coord._client.connection.history import History
 from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
@@ -314,7 +322,7 @@ class Connection(_Owner):
         for password in passwords:
             request = methods.AUTHENTICATE.request(name=login.user, password=password)
             try:
-                response = self._exchange(pool, methods.AUTHENTICATE, request, until, ())
+                response = self._exchange(pool, methods.AUTHENTICATE, request, until, REQUIRE_LEADER)
             except TransportError as failure:
                 if failure.status.text == statuses.AUTH_FAILED.text and password != passwords[-1]:
                     continue

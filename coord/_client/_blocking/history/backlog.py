@@ -71,7 +71,7 @@ class Backlog:
                 if deadline is not None and clock.now() > deadline:
                     raise CallTimeout(f"the server did not continue the replay for {self._silence:g} s")
             elif reply.canceled:
-                raise _cancellation(reply)
+                raise _cancellation(reply, self._connection.core.user)
             elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
                 on_progress(self._add(reply))
                 deadline, quiet_at = self._deadline(), clock.now() + quiet

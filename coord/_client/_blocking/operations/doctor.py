@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from operator import attrgetter
 
 from coord._client import calls
 from coord._client._blocking.caller import Caller
@@ -17,8 +18,9 @@ from coord._client.operations.cluster_checks import (
     check_hashes,
     check_members,
     check_status,
+    check_unused_certificates,
 )
-from coord._client.operations.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS
+from coord._client.operations.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS, _has_responded
 from coord._client.operations.findings import Finding
 from coord._client.operations.inventory import MAX_SCANNED_KEYS
 from coord._client.operations.namespaces import find_namespaces
@@ -39,7 +41,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, ServerStatus
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
-from coord.errors import ClusterReset, Compacted, CoordError, PermissionDenied, RequestRefused, UsageError
+from coord.errors import CallTimeout, ClusterReset, Compacted, CoordError, PermissionDenied, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
@@ -68,6 +70,7 @@ class Doctor:
         """Return the findings, most severe first."""
         try:
             if self._check_servers() and self._check_reads():
+                self._check_authentication()
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(self._caller.run(calls.alarms(), self._timeout))
                 if hashes:
@@ -85,11 +88,9 @@ class Doctor:
     def _check_servers(self) -> bool:
         """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
         results = {each.address: self._status(each.address) for each in self._settings.endpoints}
-        reachable = any(
-            not isinstance(result, CoordError) or isinstance(result, PermissionDenied) for result in results.values()
-        )
+        reachable = any(map(_has_responded, results.values()))
         for address, result in results.items():
-            if isinstance(result, CoordError) and not isinstance(result, PermissionDenied):
+            if not _has_responded(result):
                 advice = "Check that the server is running, and the address, TLS settings and credentials."
                 self._findings.append(
                     Finding(
@@ -117,11 +118,24 @@ class Doctor:
         self._asked[endpoint.address] = endpoint
         call = calls.status(endpoint.address)
         try:
-            with suppress(ClusterReset):  # raised once for each change of the cluster ID, which is compared later
+            try:
                 return self._caller.run(call, self._timeout, endpoint)
-            return self._caller.run(call, self._timeout, endpoint)
+            except ClusterReset:  # raised once for each change of the cluster ID, which is compared later
+                return self._caller.run(call, self._timeout, endpoint)
+            except CallTimeout:
+                if self._settings.user is None:
+                    raise
+                # The last attempt to log in may have had no time left to learn that there is no leader.
+                return self._caller.run(call, 0, endpoint)
         except (*TRANSIENT, RequestRefused) as error:
             return error
+
+    def _check_authentication(self) -> None:
+        endpoint, tls = self._caller.endpoint(None), self._settings.tls
+        if endpoint.secure and tls is not None and tls.cert is not None:
+            with suppress(RequestRefused):  # etcd 3.4 lacks the call, and some later releases allow it only to root
+                if not self._caller.run(calls.query(methods.AUTH_STATUS, attrgetter("enabled")), self._timeout):
+                    self._findings += in_thread(check_unused_certificates, endpoint, tls, self._timeout)
 
     def _check_reads(self) -> bool:
         """Time linearizable reads, which need a quorum. Return False if they fail."""

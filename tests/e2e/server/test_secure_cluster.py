@@ -1,0 +1,141 @@
+"""A cluster from `coord cluster init` on loopback, on both servers, and the ``file://`` URLs of its users."""
+
+from __future__ import annotations
+
+import doctest
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from starlette.testclient import TestClient
+
+import coord
+from coord.cli.main import app
+from coord.console import Console
+from coord.errors import PermissionDenied, UsageError
+from tests.cli.test_main import run
+from tests.e2e.client import test_documents, test_inheritance
+from tests.e2e.support.actors import Actor
+from tests.support.etcdctl import etcdctl
+from tests.support.servers import command
+from tests.support.waiting import PATIENCE
+
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("process_keys")]
+
+TIMEOUT = f"--command-timeout={PATIENCE}"
+
+
+def warns_of_authentication(url: str) -> bool:
+    with coord.connect(url, timeout=PATIENCE) as client:
+        return "authentication" in {each.check for each in client.doctor(timeout=PATIENCE, hashes=False)}
+
+
+@pytest.fixture(scope="module")
+def prod(server_kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The folder of a running cluster with the user shop."""
+    home = tmp_path_factory.mktemp("secure")
+    folder, network = home / "prod", f"127.{os.getpid() // 256 % 255 + 1}.{os.getpid() % 256}"
+    members = [f"{name}={network}.{number}:12379" for number, name in enumerate("abc", 1)]
+    options = [f"--config-dir={folder}", f"--data-dir={home}"]
+    app.main(["cluster", "init", str(folder), *members, *options], standalone_mode=False)
+    with ExitStack() as stack:
+        for name in "abc":
+            stack.enter_context(Actor(*command(server_kind), f"--config-file={folder / name / 'server.yaml'}"))
+        root = (folder / "root").as_uri()
+        with coord.connect(root, timeout=60) as client:
+            client.put("outside", "secret")
+        assert warns_of_authentication(root) == (server_kind != "etcd34")
+        app.main([TIMEOUT, "cluster", "add-user", str(folder), "shop", "--prefix=shop/"], standalone_mode=False)
+        assert not warns_of_authentication(root)
+        yield folder
+
+
+@pytest.fixture
+def shop(prod: Path) -> str:
+    return (prod / "shop").as_uri()
+
+
+@pytest.mark.parametrize("name", [name for name in test_documents.EXAMPLES if name.startswith("_blocking")])
+def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    arguments = f"{shop!r}, namespace='shop/{name}/', timeout={PATIENCE}"
+    examples = [
+        doctest.Example(each.source.replace('"memory://"', arguments), each.want)
+        for each in test_documents.EXAMPLES[name]
+    ]
+    monkeypatch.setitem(test_documents.EXAMPLES, name, examples)
+    test_documents.test_examples_in_docstrings_run(name)
+
+
+def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
+    with coord.connect(shop, namespace="shpo/", timeout=PATIENCE) as client:
+        with pytest.raises(PermissionDenied, match="for user shop on shpo/apples") as denied:
+            client.put("apples", "1")
+        assert (denied.value.user, denied.value.keys) == ("shop", ("shpo/apples",))
+        with pytest.raises(PermissionDenied, match=r"for user shop on .*shpo/stock/"), client.lock("stock"):
+            pass
+        with pytest.raises(PermissionDenied, match="user shop on prefix shpo/a"), client.watch("a", prefix=True) as w:
+            w.next(timeout=PATIENCE)
+
+
+def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def add(name: str, prefix: str) -> tuple[int, str]:
+        return run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)[::2]
+
+    with coord.connect((prod / "root").as_uri(), timeout=PATIENCE) as root:
+        root.auth.add_role("interrupted")
+        root.auth.add_user("admin")
+        root.auth.grant_role("admin", "root")
+    key = (prod / "shop/tls.key").read_bytes()
+    assert add("shop", "shop/")[0] == add("interrupted", "i/")[0] == 0
+    assert add("shop", "other/") == (2, "Error: the role shop already exists with other permissions\n")
+    assert add("admin", "a/") == (2, "Error: the user admin already exists with other roles\n")
+    assert (prod / "shop/tls.key").read_bytes() == key
+    assert not (prod / "admin").exists()
+
+
+def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    monkeypatch.setenv("COORD_ENDPOINTS", shop)
+    for name in ("COORD_USER", "COORD_CACERT", "ETCDCTL_USER"):
+        monkeypatch.setenv(name, "must be ignored")
+    assert run(capsys, TIMEOUT, "put", "pears", "7")[0] == 0
+    assert run(capsys, "--cacert=x", "get", "pears")[0] == 2
+    with coord.connect(timeout=PATIENCE) as client:
+        assert (client.user, client.namespace, client.range("pears").items[0].text) == ("shop", b"shop/", "7")
+    for allowed in (False, True):
+        with TestClient(Console(certificate_user=allowed, token="t" * 16), "http://localhost") as browser:
+            page = browser.get("keys", params={"token": "t" * 16})
+        assert (page.is_success, "pears" in page.text, "shop/</b>" in page.text) == (allowed, allowed, allowed)
+
+
+@pytest.mark.parametrize("name", ["client.json", "ca.crt", "tls.crt", "tls.key"])
+def test_an_incomplete_folder_is_an_error(prod: Path, name: str, tmp_path: Path) -> None:
+    (shutil.copytree(prod / "shop", tmp_path / "shop") / name).unlink()
+    with pytest.raises(UsageError, match=name):
+        coord.connect((tmp_path / "shop").as_uri())
+
+
+@pytest.mark.parametrize(
+    ("on_import", "in_main"),
+    [("", "coord.configure(url)"), ("coord.configure(url or None); coord.default_client()", "")],
+    ids=["configured", "used on import"],
+)
+def test_child_processes_inherit_the_folder(shop: str, on_import: str, in_main: str, tmp_path: Path, monkeypatch):
+    test_inheritance.test_no_child_gets_its_parents_lock(shop, on_import, in_main, "busy " * 3, tmp_path, monkeypatch)
+
+
+@pytest.mark.real_etcd
+def test_etcdctl_works_with_the_files(prod: Path, shop: str) -> None:
+    with coord.connect(shop, timeout=PATIENCE) as client:
+        client.put("apples", "12")
+        options = [f"--endpoints=https://{client.endpoints[0]}", "--cacert=ca.crt", "--cert=tls.crt", "--key=tls.key"]
+
+    def get(key: str) -> subprocess.CompletedProcess[str]:
+        words = [etcdctl(), *options, "get", key]
+        return subprocess.run(words, cwd=prod / "shop", capture_output=True, text=True, check=False)
+
+    assert get("shop/apples").stdout.split() == ["shop/apples", "12"]
+    assert "permission denied" in get("outside").stderr
