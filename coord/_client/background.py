@@ -17,7 +17,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 from coord._client.backend import BackendBase
 from coord._client.connection.health import HealthMonitor
@@ -181,8 +181,8 @@ class BackgroundTask(_Task):
         """Like `end`, but safe to call from a finalizer."""
         self.end()
 
-    def wait(self, *, timeout: Duration | None = None) -> None:
-        """Wait until the task has finished.
+    def wait(self, *, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the task has finished, and return True.
 
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
@@ -192,6 +192,7 @@ class BackgroundTask(_Task):
         if self._generation == fork.generation():
             self._join(timeout_seconds(timeout, None))
         self._check_result()
+        return True
 
     def _run(self, function: TaskFunction, backend: Backend) -> None:
         try:
@@ -303,8 +304,8 @@ class AsyncBackgroundTask(_Task, Checked):
             with contextlib.suppress(RuntimeError):  # the loop was closed
                 self._task.get_loop().call_soon_threadsafe(self.end)
 
-    async def wait(self, *, timeout: Duration | None = None) -> None:
-        """Wait until the task has finished.
+    async def wait(self, *, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the task has finished, and return True.
 
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
@@ -314,6 +315,7 @@ class AsyncBackgroundTask(_Task, Checked):
         if self.running:
             await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
         self._check_result()
+        return True
 
     async def _run(self, function: TaskFunction) -> None:
         try:

@@ -43,7 +43,7 @@ class Background(Protocol):
         ...
 
     def wait(self, *, timeout: float | None = ...) -> Any:
-        """Wait for the task to finish. Awaitable in asyncio.
+        """Wait for the task to finish, and return True. Awaitable in asyncio.
 
         Raises:
             CallTimeout: If the task is still running when the timeout expires.

@@ -22,7 +22,7 @@ from concurrent.futures import Executor
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Final, ParamSpec, Self, TypeVar
+from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar
 
 from coord._core import events
 from coord._core.backend import Backend, Session
@@ -159,8 +159,8 @@ class GuardBase(Checked):
             return 0.0
         return max(0.0, min(self._session.remaining(), self._expires_at - self._backend.now()))
 
-    def check(self) -> None:
-        """Verify that the guard is still held.
+    def check(self) -> Literal[True]:
+        """Verify that the guard is still held, and return True.
 
         Raises:
             LockLost: If ownership was lost.
@@ -168,6 +168,7 @@ class GuardBase(Checked):
         """
         if self.state in ENDED:
             raise self._not_owner() if self._released else self._loss()
+        return True
 
     def require(self, safe: Duration) -> float:
         """Verify that ownership is guaranteed for at least the duration `safe`, and return the seconds remaining.
@@ -553,16 +554,17 @@ class AsyncGuard(AsyncBlockGuard):
         self.check()
         return await async_in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 
-    def extend(self, duration: Duration | None = None, /) -> None:
+    def extend(self, duration: Duration | None = None, /) -> Literal[True]:
         """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.
 
-        It has no effect if the holding time is not limited.
+        It returns True, and has no effect if the holding time is not limited.
 
         Raises:
             LockLost: If ownership was lost.
             NotOwner: If the guard was released.
         """
         self._extend(duration, "duration")
+        return True
 
     async def detach(self, *, ttl: Duration, timeout: Timeout = DEFAULT) -> str:
         """Give up a plain lock without freeing it, and return a token with which any process can `adopt` it.

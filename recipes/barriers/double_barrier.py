@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 from coord._core.backend import Ticket, WatchTarget
 from coord._core.coroutines import run_async
@@ -158,8 +158,8 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
         1
     """
 
-    async def enter(self, timeout: Duration | None = None) -> None:
-        """Wait until the group is complete.
+    async def enter(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the group is complete, and return True.
 
         Raises:
             WaitTimeout: If the group is not complete in time. This party is no longer counted.
@@ -175,9 +175,10 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
         finally:
             if acquired:
                 self._entering.release()
+        return True
 
-    async def leave(self, timeout: Duration | None = None) -> None:
-        """Leave, and wait until the rest of the group has left or died.
+    async def leave(self, timeout: Duration | None = None) -> Literal[True]:
+        """Leave, wait until the rest of the group has left or died, and return True.
 
         Raises:
             WaitTimeout: If the other parties do not leave in time. This party has left regardless.
@@ -190,6 +191,7 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
         if party is None:
             raise NotOwner(f"{self!r} has not been entered")
         await run_async(wait_on(self, limit, partial(self._leave, party)))
+        return True
 
     async def __aenter__(self) -> Self:
         await self.enter()

@@ -582,7 +582,7 @@ class AsyncScheduledFunction(Checked, Generic[P, R]):
         self._function = function
         functools.update_wrapper(self, function)
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return await self._function(*args, **kwargs)
 
     def start(self) -> Background:

@@ -236,7 +236,7 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
         """
         return await self._acquire(self._timeout)
 
-    async def run(self, function: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> Any:
+    async def run(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
         The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped. The name of

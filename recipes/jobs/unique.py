@@ -160,7 +160,7 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
         self._period = 0.0 if period is None else ttl_seconds(period, "period")
         self._on_conflict = check_on_conflict(on_conflict)
 
-    async def run(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R | None:
+    async def run(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run the function and return its result, or None if the call was skipped.
 
         Raises:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal
 
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
@@ -74,8 +74,8 @@ class JobBase(GuardBase, Generic[ItemT]):
         metadata = self._claim.content.metadata
         return f"{metadata.get('task') or 'pid'} {metadata.get('pid', 0)} on {metadata.get('host', '?')}"
 
-    def extend(self, visibility_timeout: Duration | None = None) -> None:
-        """Restart the visibility timeout, optionally with a new duration. Has no effect if the queue has none.
+    def extend(self, visibility_timeout: Duration | None = None) -> Literal[True]:
+        """Restart the visibility timeout, if the queue has one, optionally with a new duration, and return True.
 
         Raises:
             JobLost: If the job was lost.
@@ -84,6 +84,7 @@ class JobBase(GuardBase, Generic[ItemT]):
         self._extend(visibility_timeout, "visibility_timeout")
         if self._on_extend is not None:
             self._on_extend()
+        return True
 
     def _loss(self) -> LeaseLost:
         text = f"job {self.id!r} in queue {self.name!r} was lost: {self.cause}"

@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal
 
 from coord._core.backend import Backend
 from coord._core.callables import async_check_callback, async_check_function
@@ -225,14 +225,15 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         grace = seconds(grace, "grace")
         return AsyncWorker(self._client, self.name, self._taker, self._decode, handler, concurrency, grace)
 
-    async def join(self, timeout: Duration | None = None) -> None:
-        """Wait until all jobs, from any producer, have been acknowledged or are dead.
+    async def join(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until all jobs, from any producer, have been acknowledged or are dead, and return True.
 
         Raises:
             WaitTimeout: If unfinished jobs remain after `timeout`.
             CallTimeout: If the server is unreachable.
         """
         await run_async(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
+        return True
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 

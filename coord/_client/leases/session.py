@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Literal
 
 from coord._client.leases.renewal import LeaseSession
 from coord._core.model import LeaseState
@@ -45,13 +46,14 @@ class Session:
         """Return the number of seconds for which the lease is guaranteed to be valid."""
         return self._session.remaining()
 
-    def check(self) -> None:
-        """Check that the lease is still valid.
+    def check(self) -> Literal[True]:
+        """Check that the lease is still valid, and return True.
 
         Raises:
             LeaseLost: If the lease was lost.
         """
         self._session.check()
+        return True
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the lease is lost, or immediately if it has already been lost.

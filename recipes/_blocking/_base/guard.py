@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Literal
 
 from coord._core.callables import call
 from coord._core.coroutines import run_blocking
@@ -82,16 +83,17 @@ class Guard(BlockGuard):
         self.check()
         return in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 
-    def extend(self, duration: Duration | None = None, /) -> None:
+    def extend(self, duration: Duration | None = None, /) -> Literal[True]:
         """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.
 
-        It has no effect if the holding time is not limited.
+        It returns True, and has no effect if the holding time is not limited.
 
         Raises:
             LockLost: If ownership was lost.
             NotOwner: If the guard was released.
         """
         self._extend(duration, "duration")
+        return True
 
     def detach(self, *, ttl: Duration, timeout: Timeout = DEFAULT) -> str:
         """Give up a plain lock without freeing it, and return a token with which any process can `adopt` it.

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Self
+from typing import Literal, Self
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, at_least_zero, timeout_seconds
@@ -36,8 +36,8 @@ class DoubleBarrier(DoubleBarrierBase):
         1
     """
 
-    def enter(self, timeout: Duration | None = None) -> None:
-        """Wait until the group is complete.
+    def enter(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until the group is complete, and return True.
 
         Raises:
             WaitTimeout: If the group is not complete in time. This party is no longer counted.
@@ -53,9 +53,10 @@ class DoubleBarrier(DoubleBarrierBase):
         finally:
             if acquired:
                 self._entering.release()
+        return True
 
-    def leave(self, timeout: Duration | None = None) -> None:
-        """Leave, and wait until the rest of the group has left or died.
+    def leave(self, timeout: Duration | None = None) -> Literal[True]:
+        """Leave, wait until the rest of the group has left or died, and return True.
 
         Raises:
             WaitTimeout: If the other parties do not leave in time. This party has left regardless.
@@ -68,6 +69,7 @@ class DoubleBarrier(DoubleBarrierBase):
         if party is None:
             raise NotOwner(f"{self!r} has not been entered")
         run_blocking(wait_on(self, limit, partial(self._leave, party)))
+        return True
 
     def __enter__(self) -> Self:
         self.enter()

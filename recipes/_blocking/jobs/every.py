@@ -198,7 +198,7 @@ class ScheduledFunction(Checked, Generic[P, R]):
         self._function = function
         functools.update_wrapper(self, function)
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._function(*args, **kwargs)
 
     def start(self) -> Background:

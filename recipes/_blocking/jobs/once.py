@@ -93,7 +93,7 @@ class Once(Guarded[OnceGuard]):
         """
         return self._acquire(self._timeout)
 
-    def run(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> Any:
+    def run(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
         The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped. The name of

@@ -72,7 +72,7 @@ class Unique(Guarded[UniqueGuard]):
         self._period = 0.0 if period is None else ttl_seconds(period, "period")
         self._on_conflict = check_on_conflict(on_conflict)
 
-    def run(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
+    def run(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run the function and return its result, or None if the call was skipped.
 
         Raises:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal
 
 from coord._core.backend import Backend
 from coord._core.callables import check_callback, check_function
@@ -221,14 +221,15 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         grace = seconds(grace, "grace")
         return Worker(self._client, self.name, self._taker, self._decode, handler, concurrency, grace)
 
-    def join(self, timeout: Duration | None = None) -> None:
-        """Wait until all jobs, from any producer, have been acknowledged or are dead.
+    def join(self, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until all jobs, from any producer, have been acknowledged or are dead, and return True.
 
         Raises:
             WaitTimeout: If unfinished jobs remain after `timeout`.
             CallTimeout: If the server is unreachable.
         """
         run_blocking(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
+        return True
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 

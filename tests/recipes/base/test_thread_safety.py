@@ -17,10 +17,11 @@ import pytest
 import coord
 from coord._core.model import LeaseState
 from coord.errors import ClosedError
-from coord.recipes import cache, election
+from coord.recipes import cache
 from coord.recipes._base import change_log, receipts
 from coord.recipes._base import contended as taking
 from coord.recipes._base import view as live
+from coord.recipes._blocking.election import election, leadership
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
@@ -158,7 +159,7 @@ def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> 
             cron.proclaim("mine")
         leader.resign()
 
-    for _ in at_each_switch(other, (election,), work, cron.resign):
+    for _ in at_each_switch(other, (election, leadership), work, cron.resign):
         assert cron.leader() is None
 
 

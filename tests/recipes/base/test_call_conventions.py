@@ -1,0 +1,26 @@
+"""Calls that look right are right: success is true, and a function's keywords never collide with coord's."""
+
+import coord
+
+
+def test_success_is_true(coord_client: coord.Client) -> None:
+    latch, queue = coord_client.latch("ready", 1), coord_client.queue("mail")
+    pair = coord_client.double_barrier("alone", 1)
+    latch.count_down()
+    queue.put("hello")
+    with coord_client.lock("stock") as held, queue.take() as job:
+        assert [held.check(), held.extend(), job.check(), job.extend(), coord_client.session().check()] == [True] * 5
+    assert [latch.wait(5), queue.join(5), pair.enter(5), pair.leave(5)] == [True] * 4
+    assert coord_client.rate_limit("api", 10).acquire(timeout=5) is True
+    assert coord_client.election("cron").leader_only(lambda _leader: None).start().wait(timeout=5) is True
+
+
+def test_keywords_reach_the_decorated_function(coord_client: coord.Client) -> None:
+    keywords = dict.fromkeys(("self", "function", "timeout", "name"), 1)
+    for decorate in (
+        coord_client.lock("a"),
+        coord_client.once("b"),
+        coord_client.unique("c"),
+        coord_client.every("1h", name="d"),
+    ):
+        assert decorate(lambda **given: given)(**keywords) == keywords
