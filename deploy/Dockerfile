@@ -16,19 +16,13 @@ ENV PATH=/usr/local/coord/bin:$PATH
 RUN python -c "import coord.cli.main, coord.server.run.process, http.client" \
     && install -d -m 700 -o 65532 -g 65532 /var/lib/coord
 
-# The health check has a port of its own, so that it also works if clients need TLS.
-# Web pages are refused: they can reach a port that is published on localhost.
-ENV ETCD_DATA_DIR=/var/lib/coord/data \
-    ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
-    ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
-    ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:2381 \
-    ETCD_CORS=none \
-    COORD_ENDPOINTS=http://127.0.0.1:2379
+COPY deploy/entrypoint.sh /usr/local/coord/entrypoint.sh
+ENV COORD_ENDPOINTS=http://127.0.0.1:2379
 USER 65532:65532
 VOLUME /var/lib/coord
 EXPOSE 2379 2380 2381
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
     "import http.client; c = http.client.HTTPConnection('127.0.0.1', 2381, timeout=4); \
     c.request('GET', '/readyz'); raise SystemExit(c.getresponse().status != 200)"]
-ENTRYPOINT ["coord"]
+ENTRYPOINT ["sh", "/usr/local/coord/entrypoint.sh"]
 CMD ["server"]

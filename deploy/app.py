@@ -6,7 +6,7 @@ import time
 import coord
 from coord.errors import CoordError
 
-coord.exit_on_sigterm()  # resigns, so that another copy takes over at once
+coord.exit_on_sigterm()  # resigns, so that another copy takes over immediately
 name = socket.gethostname()
 while True:
     try:

@@ -51,6 +51,9 @@ services:
     entrypoint: [python, /srv/app.py]
     environment:
       COORD_ENDPOINTS: etcd://coord1:2379,coord2:2379,coord3:2379
+      COORD_NAMESPACE: example/
+    env_file:
+      - {path: app.env, required: false} # its user, once authentication is enabled
     volumes: ["./app.py:/srv/app.py:ro"]
     healthcheck:
       disable: true # the check of the image is for members
@@ -68,6 +71,7 @@ services:
     command: [ui, --host=0.0.0.0, --token-file=/run/secrets/console-token]
     environment:
       COORD_ENDPOINTS: etcd://coord1:2379,coord2:2379,coord3:2379
+      COORD_NAMESPACE: example/
     ports: ["127.0.0.1:2378:2378"]
     secrets: [console-token]
     healthcheck:

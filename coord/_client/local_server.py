@@ -44,6 +44,8 @@ START_TIMEOUT = 60.0
 
 _POLL_SECONDS = 0.02
 
+_ELSEWHERE = "set COORD_ENDPOINTS to your cluster, or COORD_LOCAL_DIR to a directory that this user may write to"
+
 
 @dataclass(frozen=True, slots=True)
 class LocalStatus:
@@ -65,19 +67,24 @@ class LocalStatus:
 
 
 def default_directory() -> Path:
-    """Return `COORD_LOCAL_DIR`, or ``coord`` in the user's state directory if that is not set."""
+    """Return `COORD_LOCAL_DIR`, or ``coord`` in the user's state directory if that is not set.
+
+    Raises:
+        NotConfigured: If the user has no home directory.
+    """
     chosen = os.environ.get("COORD_LOCAL_DIR")
-    if chosen:
-        return Path(chosen).expanduser().absolute()
-    return files.state_directory("coord")
+    try:
+        return Path(chosen).expanduser().absolute() if chosen else files.state_directory("coord")
+    except RuntimeError as error:  # HOME is not set, and the user ID has no account
+        raise NotConfigured(f"the local server needs a home directory, and this user has none; {_ELSEWHERE}") from error
 
 
-def check_allowed() -> None:
+def check_allowed(*, by_default: bool = True) -> None:
     """Check that the local server may be used if no endpoint is configured.
 
     Raises:
-        NotConfigured: If `COORD_LOCAL` is false or invalid. If it is not set: in a container, or if
-            `COORD_ENDPOINTS` is empty.
+        NotConfigured: If `COORD_LOCAL` is false or invalid. If it is not set: in a container, if `COORD_ENDPOINTS` is
+            empty, or if `by_default` is false.
     """
     allowed = os.environ.get("COORD_LOCAL", "")
     if allowed.lower() in ("1", "true"):
@@ -91,6 +98,11 @@ def check_allowed() -> None:
         raise NotConfigured(
             f"no endpoint is configured, and COORD_LOCAL must be 1, 0, true or false, not {allowed!r}; or set "
             "COORD_ENDPOINTS"
+        )
+    if not by_default:
+        raise NotConfigured(
+            "no endpoint is configured; set COORD_ENDPOINTS or --endpoints to your server (for example "
+            "http://127.0.0.1:2379), or COORD_LOCAL=1 for the local server of this user"
         )
     if os.environ.get("COORD_ENDPOINTS") == "":  # typically a template whose variable is missing
         raise NotConfigured(
@@ -225,7 +237,10 @@ class LocalServer:
             except (FileNotFoundError, NotADirectoryError, ConnectionError):
                 return None
             except OSError as error:
-                raise LocalServerError(f"cannot reach the local server at {self.socket_path}: {error}") from error
+                advice = f"; {_ELSEWHERE}" if isinstance(error, PermissionError) else ""
+                raise LocalServerError(
+                    f"cannot reach the local server at {self.socket_path}: {error}{advice}"
+                ) from error
             return peer_pid(probe)
 
     def _prepare(self) -> None:
@@ -233,7 +248,7 @@ class LocalServer:
             files.make_private_directory(self.directory)
         except OSError as error:
             raise LocalServerError(
-                f"cannot create the directory {self.directory} of the local server: {error}"
+                f"cannot create the directory {self.directory} of the local server: {error}; {_ELSEWHERE}"
             ) from error
         self.check_directory()
 

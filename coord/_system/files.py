@@ -52,6 +52,14 @@ def make_private_directory(path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
+def user_id() -> int | None:
+    """Return the effective user ID of this process, or None on Windows."""
+    if sys.platform == "win32":
+        return None
+    else:
+        return os.geteuid()
+
+
 def is_own(path: Path) -> bool:
     """Whether the file belongs to this user. On Windows, `is_private` checks that."""
     if sys.platform == "win32":

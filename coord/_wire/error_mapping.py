@@ -175,6 +175,8 @@ def error(status: Status, *, write: bool, sent: bool = True, request: Any = None
         keys = facts["keys"] = tuple(dict.fromkeys(_keys_of(request)))
         text += f" for user {facts['user']}" if facts.get("user") else ""
         text += f" on {', '.join(keys[:_KEYS_SHOWN])}{', …' * (len(keys) > _KEYS_SHOWN)}" if keys else ""
+    if status.text == statuses.USER_EMPTY.text:
+        where += "; the cluster requires a user: set COORD_USER and COORD_PASSWORD, or pass user and password"
     if meaning.kind is errors.Compacted:
         facts.setdefault("compact_revision", 0)
     return meaning.kind(f"{text}{where}", **facts)

@@ -59,7 +59,7 @@ class _Root(Index):
     "--endpoints",
     metavar="URL",
     envvar=["COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"],
-    help="URL of the cluster, such as http://127.0.0.1:2379. By default a local server is used.",
+    help="URL of the cluster, such as http://127.0.0.1:2379. Without it, keys and recipes use a local server.",
 )
 @click.option("-w", "--write-out", type=click.Choice(["simple", "json"]), default="simple", help="Output format.")
 @click.option("--namespace", default="", envvar="COORD_NAMESPACE", help="Prefix for all keys.")

@@ -32,6 +32,25 @@ GLOBAL_WITH_VALUE = frozenset(
 SKIP_VERIFY = "--insecure-skip-tls-verify"
 """The only global option without a value."""
 
+OPERATOR_COMMANDS = frozenset(
+    (
+        "alarm",
+        "auth",
+        "compact",
+        "defrag",
+        "doctor",
+        "member",
+        "move-leader",
+        "role",
+        "snapshot",
+        "status",
+        "user",
+        "v2",
+    )
+)
+"""Commands that inspect or administer a server. They use the local server only with ``COORD_LOCAL=1``, because a backup
+of the wrong server looks like a success."""
+
 
 @dataclass(frozen=True, slots=True)
 class Options:
@@ -50,7 +69,11 @@ class Options:
             CoordError: If the options are invalid, or no endpoint is configured and a local server is not allowed.
         """
         import coord
+        from coord._client.local_server import check_allowed
 
+        if not self.endpoints:
+            command = click.get_current_context().find_root().invoked_subcommand
+            check_allowed(by_default=command not in OPERATOR_COMMANDS)
         endpoints, tls = self.credentials.secure(self.endpoints) if self.endpoints else (None, None)
         user, password = self.credentials.login
         if user is not None and password is None and sys.stdin.isatty():

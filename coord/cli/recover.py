@@ -7,6 +7,7 @@ import click
 from coord.cli import output
 from coord.cli.parsing import Command, confirm, yes_option
 from coord.cli.snapshot import NEXT_STEP
+from coord.server.config.ownership import refuse_root
 from coord.server.config.server_config import ServerConfig
 
 
@@ -27,6 +28,7 @@ def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
         output.line(f"{survivor.identity}: term {survivor.term}, index {survivor.index}")
         confirm("Found a new cluster with this member's data? Writes that it has not received are lost.", yes=yes)
 
+    refuse_root(data_dir, wal_dir)
     kept = recovery.recover(ServerConfig(data_dir=data_dir, wal_dir=wal_dir), ask)
     output.line(f"Recovered {data_dir}. The old files are in {kept}.")
     output.line(NEXT_STEP)

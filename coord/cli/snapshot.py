@@ -10,6 +10,7 @@ from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Group
 from coord.errors import CallTimeout, Unavailable
+from coord.server.config.ownership import refuse_root
 from coord.server.config.server_config import ServerConfig
 
 app = Group(help="Save and restore the data of a cluster.")
@@ -89,6 +90,7 @@ def restore(
 
     if not data_dir:
         raise click.UsageError("--data-dir must not be empty")
+    refuse_root(data_dir, wal_dir)
     config = ServerConfig(data_dir=data_dir, wal_dir=wal_dir)
     restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
     if ignored["initial_cluster"]:

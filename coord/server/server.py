@@ -28,6 +28,7 @@ from coord.server.api.peer import PeerService
 from coord.server.api.v2.router import V2Api
 from coord.server.api.watch import WatchApi
 from coord.server.boot import open_member
+from coord.server.config.ownership import explain_error
 from coord.server.config.server_config import DEFAULT_PEER_URL, ServerConfig
 from coord.server.config.urls import Url, parse_url
 from coord.server.local_member import LocalMember
@@ -233,7 +234,7 @@ class Server:
             self._grpc.release()
             self._backups.start()
         except OSError as error:
-            raise StartError(str(error)) from error
+            raise StartError(explain_error(error, config.directory, config.wal_dir)) from error
         except Exception as error:
             if self.failure is None:
                 raise

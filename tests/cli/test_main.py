@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from importlib import metadata
+from pathlib import Path
 
 import pytest
 
@@ -86,3 +87,44 @@ def test_shell_completion(capsys, monkeypatch):
     for name, value in {"_COORD_COMPLETE": "bash_complete", "COMP_WORDS": "coord queue pu", "COMP_CWORD": "2"}.items():
         monkeypatch.setenv(name, value)
     assert sorted(run(capsys)[1].split()) == ["plain,purge", "plain,put"]
+
+
+@pytest.fixture
+def local_directory(monkeypatch, tmp_path):
+    """The directory of the local server, on a host where nothing is configured."""
+    for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS", "COORD_LOCAL"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("coord._client.local_server._container", str)
+    monkeypatch.setenv("COORD_LOCAL_DIR", str(tmp_path / "local"))
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "local"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("snapshot save backup.db", "status", "doctor", "member list", "move-leader 1", "auth enable", "user list"),
+        *("role list", "alarm list", "compact 1", "defrag", "v2 migrate"),
+    ],
+)
+def test_commands_for_operators_do_not_choose_the_local_server(capsys, local_directory, line):
+    code, out, err = run(capsys, *line.split())
+    assert (code != 0, out, list(local_directory.parent.iterdir())) == (True, "", [])
+    assert "COORD_ENDPOINTS" in err
+    assert "COORD_LOCAL=1" in err
+
+
+@pytest.mark.usefixtures("local_directory")
+@pytest.mark.parametrize("home", [None, "file"])
+def test_without_a_usable_home_directory_the_error_names_the_endpoints(capsys, monkeypatch, home):
+    def find_home():
+        if home is None:
+            raise RuntimeError("Could not determine home directory.")
+        return Path(home)
+
+    Path("file").touch()
+    monkeypatch.delenv("COORD_LOCAL_DIR")
+    monkeypatch.setenv("COORD_LOCAL", "1")
+    monkeypatch.setattr(Path, "home", find_home)
+    code, _, err = run(capsys, "get", "a", "--command-timeout=0.2")
+    assert (code != 0, "COORD_ENDPOINTS" in err) == (True, True)

@@ -15,6 +15,7 @@ from pathlib import Path
 from coord.server.config.discovery import Discovery
 from coord.server.config.durations import parse_duration
 from coord.server.config.errors import ConfigError
+from coord.server.config.ownership import explain_error
 from coord.server.config.security import Security, TlsLimits
 from coord.server.config.urls import check_bindable, parse_config_url, parse_members, parse_url
 
@@ -306,7 +307,8 @@ class ServerConfig:
         try:
             started_before = self.started_before
         except OSError as error:
-            raise ConfigError(f"cannot read the data directory: {error}") from error
+            reason = explain_error(error, self.directory, self.wal_dir)
+            raise ConfigError(f"cannot read the data directory: {reason}") from error
         if not started_before:
             self._validate_first_start()
         elif self.is_proxy:

@@ -17,7 +17,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from coord.server.config.environment import variable
 from tests.e2e.support.containers import Container, Host
+from tests.e2e.support.guides import code_blocks
 from tests.support.servers import ROOT
 from tests.support.waiting import until
 
@@ -38,7 +40,9 @@ def assignments(lines: list[str]) -> dict[str, str]:
     return dict(word.split("=", 1) for line in lines for word in shlex.split(line))
 
 
-COMMAND = json.loads(*instructions("ENTRYPOINT")) + json.loads(*instructions("CMD"))
+COPIED = {target: str(ROOT / source) for source, target in (line.split()[-2:] for line in instructions("COPY"))}
+ENTRYPOINT = [COPIED.get(word, word) for word in json.loads(*instructions("ENTRYPOINT"))]
+COMMAND = ENTRYPOINT + json.loads(*instructions("CMD"))
 VARIABLES = {name: value for name, value in assignments(instructions("ENV")).items() if name != "PATH"}
 HEALTH_CHECK = json.loads(instructions("HEALTHCHECK")[0].partition(" CMD ")[2])
 USER = int(instructions("USER")[0].partition(":")[0])
@@ -72,10 +76,21 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     assert not is_healthy(server)
 
 
+@pytest.mark.parametrize("source", ["flags", "variables"])
+def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source: str) -> None:
+    settings = {"data-dir": "/var/lib/coord/a", "advertise-client-urls": "http://coord:2379"}
+    flags = [word for name, value in settings.items() for word in (f"--{name}", value)] * (source == "flags")
+    variables = {variable(name): value for name, value in settings.items() if source == "variables"}
+    server = host.start("coord", COMMAND + flags, VARIABLES | variables, {"/var/lib/coord": host.volume("data")}, USER)
+    until(partial(is_healthy, server), "it is healthy", PATIENCE)
+    members = server.run("coord", "member", "list", "--endpoints=http://coord:2379", "--command-timeout=60")
+    assert "http://coord:2379" in members.stdout
+    assert [path.name for path in host.volume("data").iterdir()] == ["a"]
+
+
 def documented(page: str, heading: str) -> list[str]:
     """The commands in the first block under a heading in docs/operations."""
-    section = (ROOT / "docs/operations" / page).read_text().partition(f"# {heading}\n")[2]
-    return re.findall(r"^(?:\$ )?(coord .*?)(?: …| +#.*)?$", section.split("```")[1], re.M)
+    return re.findall(r"^(?:\$ )?(coord .*?)(?: …| +#.*)?$", code_blocks(page, heading)[0], re.M)
 
 
 FILL = """
@@ -89,7 +104,8 @@ with coord.connect(timeout=60) as client:
 def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -> None:
     [command] = documented("backups.md", "Schedule backups")
     variables = VARIABLES | {"ETCD_QUOTA_BACKEND_BYTES": "2000000"}
-    server = host.start("coord", shlex.split(command), variables, {"/var/lib/coord": host.volume("data")}, USER)
+    mounts = {"/var/lib/coord": host.volume("data")}
+    server = host.start("coord", ENTRYPOINT + shlex.split(command)[1:], variables, mounts, USER)
     server.wait_for("saved a backup", PATIENCE)
 
     def run(command: str, status: int = 0) -> str:
@@ -108,29 +124,54 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
     run(f"coord snapshot status {scheduled}")
 
 
-def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: Host) -> None:
-    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+class Compose:
+    """Runs the services of compose.yaml."""
 
-    def start(name: str) -> Container:
-        service = services[name]
+    def __init__(self, host: Host) -> None:
+        self.services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+        self.host = host
+
+    def start(self, name: str) -> Container:
+        service = self.services[name]
         mounts = {
-            target: DEPLOY / source if source.startswith(".") else host.volume(source)
+            target: DEPLOY / source if source.startswith(".") else self.host.volume(source)
             for source, target, *_ in (volume.split(":") for volume in service["volumes"])
         }
-        return host.start(name, service.get("entrypoint", COMMAND), VARIABLES | service["environment"], mounts, USER)
+        files = [self.host.home / each["path"] for each in service.get("env_file", ())]
+        variables = VARIABLES | assignments([file.read_text() for file in files if file.exists()])
+        return self.host.start(
+            name, service.get("entrypoint", COMMAND), variables | service["environment"], mounts, USER
+        )
 
-    members = [start(name) for name in services["app"]["depends_on"]]
-    for member in members:
-        member.wait_for(SERVING, PATIENCE)
-        until(partial(is_healthy, member), "it is healthy", PATIENCE)
-    first = start("app")
+    def start_members(self) -> list[Container]:
+        members = [self.start(name) for name in self.services["app"]["depends_on"]]
+        for member in members:
+            member.wait_for(SERVING, PATIENCE)
+            until(partial(is_healthy, member), "it is healthy", PATIENCE)
+        return members
+
+
+def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: Host) -> None:
+    compose = Compose(host)
+    members = compose.start_members()
+    first = compose.start("app")
     first.wait_for("leads and counts", PATIENCE)
-    second = start("app")
+    second = compose.start("app")
     assert members[0].stop() == 0
     assert first.stop() == 143
     second.wait_for("leads and counts", PATIENCE)
     members[1].kill()
     assert not is_healthy(members[2])
+
+
+def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(host: Host) -> None:
+    compose = Compose(host)
+    first, *_ = compose.start_members()
+    steps = re.sub(r"docker compose exec (-T )?coord1 ", "", code_blocks("deployment.md", "Console")[0])
+    script = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60; docker() {{ :; }}\n{steps}"
+    first.run("sh", "-ec", script).check_returncode()
+    assert "requires a user: set COORD_USER" in first.run("coord", "get", "a", "--command-timeout=60").stderr
+    compose.start("app").wait_for("leads and counts", PATIENCE)
 
 
 class StatefulSet:
@@ -212,7 +253,7 @@ LINTERS = {
     "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml",
     "kubernetes": "kubernetes-validate --strict kubernetes.yaml kubernetes-console.yaml",
     "units": f"systemd-analyze verify --recursive-errors=no {UNITS}",
-    "hardening": f"systemd-analyze security --offline=yes --threshold=15 {UNITS}",
+    "hardening": f"systemd-analyze security --offline=yes --threshold=14 {UNITS}",
 }
 
 
@@ -223,7 +264,7 @@ def test_a_linter_accepts_the_files(subject: str, tmp_path: Path) -> None:
     if program is None:
         pytest.skip(f"{name} is not installed")
     shutil.copytree(DEPLOY, tmp_path, dirs_exist_ok=True)
-    for unit in tmp_path.glob("systemd/*"):  # systemd checks that the program exists
+    for unit in tmp_path.glob("systemd/*.service"):  # systemd checks that the program exists
         unit.write_text(unit.read_text().replace("/usr/local/coord/bin", str(Path(sys.executable).parent)))
     subprocess.run([program, *arguments], cwd=tmp_path, check=True)
 

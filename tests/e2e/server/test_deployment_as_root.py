@@ -1,0 +1,132 @@
+"""Runs the guides' backup, restore and recovery as root, while the server has the user of its systemd unit."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.support.actors import Actor
+from tests.e2e.support.guides import code_blocks
+from tests.support.servers import ROOT
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+UNIT = (ROOT / "deploy/systemd/coord.service").read_text()
+PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+PATIENCE = 90
+
+BOOT = """
+ip link set lo up
+mount -t tmpfs -o mode=755 none /var/lib
+mount -t tmpfs -o mode=755 none /run
+cp -a /etc /run/etc
+mount --bind /run/etc /etc
+"""
+
+
+def reveal(needed: set[Path]) -> str:
+    """Return commands that make folders accessible to all users, even if they are in a private one."""
+    script = ""
+    private = {parent for path in needed for parent in path.parents if not parent.stat().st_mode & 0o001}
+    for number, parent in enumerate(each for each in private if not private & set(each.parents)):
+        script += (
+            f"mkdir /run/{number}; mount --rbind {parent} /run/{number}; mount -t tmpfs -o mode=755 none {parent}\n"
+        )
+        for path in sorted(each for each in needed if each.is_relative_to(parent)):
+            script += f"mkdir -p {path}; mount --bind /run/{number}/{path.relative_to(parent)} {path}\n"
+    return script
+
+
+class Machine:
+    """A host with its own users, network and /var/lib."""
+
+    def __init__(self, pid: int) -> None:
+        self.enter = ["nsenter", f"--target={pid}", "--net", "--mount", "env", "-i", "--chdir=/run", f"PATH={PATH}"]
+
+    def run(self, script: str, status: int = 0) -> str:
+        """Run commands as root, and return what they print."""
+        command = [*self.enter, "ETCDCTL_COMMAND_TIMEOUT=60", "sh", "-ec", f"exec 2>&1\n{script}"]
+        ended = subprocess.run(command, input="", stdout=subprocess.PIPE, text=True, timeout=PATIENCE, check=False)
+        assert ended.returncode == status, ended.stdout
+        return ended.stdout
+
+    def start(self) -> Actor:
+        """Start the server as its unit does."""
+        [user], [variables], [command] = (re.findall(rf"^{name}=(.*)", UNIT, re.M) for name in SETTINGS)
+        identity = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+        words = shlex.split(command.replace("/usr/local/coord/bin/", ""))
+        return Actor(*self.enter, *variables.replace("%H", "machine").split(), *identity, *words)
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        with self.start() as server:
+            server.wait_for("ready to serve client requests", PATIENCE)
+            yield
+
+
+SETTINGS = ("User", "Environment", "ExecStart")
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    if os.geteuid() != 0 or subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
+        pytest.skip("needs root and namespaces, to run the server as another user")
+    needed = {Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT)}
+    script = f"{BOOT}{reveal(needed)}echo ready; exec sleep infinity"
+    with Actor("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
+        holder.wait_for("ready")
+        made = Machine(holder.pid)
+        [add_user] = re.findall(r".*systemd-sysusers", code_blocks("deployment.md", "systemd")[0])
+        made.run(f"cd {ROOT}; {add_user}; install -d -o coord -g coord -m 700 /var/lib/coord")
+        yield made
+
+
+def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> None:
+    endpoint, *backup = re.findall(r"^\$ (.*)", code_blocks("backups.md", "Save a snapshot")[0], re.M)
+    move_aside, restore, *_ = code_blocks("backups.md", "Restore a snapshot")
+    recover = code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes"
+    read = f"{endpoint}; coord get key --print-value-only"
+
+    with machine.serving():
+        machine.run("\n".join([endpoint, "coord put key saved", *backup, "coord put key lost"]))
+    machine.run(move_aside + restore)
+    with machine.serving():
+        assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
+
+    refusal = machine.run(recover.removeprefix("runuser -u coord -- "), status=2)
+    assert machine.run("find /var/lib/coord ! -user coord") == ""
+    machine.run(refusal.splitlines()[-1])
+    with machine.serving():
+        assert machine.run(read) == "recovered\n"
+    machine.run(recover)
+    with machine.serving():
+        assert machine.run(read) == "recovered\n"
+
+
+@pytest.mark.parametrize("options", ["--data-dir /var/lib/coord/new/data", "--data-dir data --wal-dir /var/lib/coord"])
+def test_root_does_not_restore_into_the_directory_of_the_server(machine: Machine, options: str) -> None:
+    machine.run("coord --endpoints=memory:// snapshot save backup.db")
+    assert "setpriv --reuid=" in machine.run(f"coord snapshot restore backup.db {options}", status=2)
+    assert machine.run("ls -A /var/lib/coord; test ! -e data") == ""
+
+
+@pytest.mark.parametrize(
+    "mistake", ["install -d -m 700 /var/lib/coord/data", "install -d -o root -m 755 /var/lib/coord"]
+)
+def test_a_server_that_is_denied_its_directory_names_the_remedy(machine: Machine, mistake: str) -> None:
+    user = machine.run(f"{mistake}; id -u coord").strip()
+    with machine.start() as server:
+        assert server.end(PATIENCE) == 1
+    assert re.search(rf"runs as user ID {user}, and /var/lib/coord\S* belongs to user ID 0", server.text), server.text
+    [remedy] = re.findall("`(.*)`", server.text)
+    machine.run(remedy)
+    with machine.serving():
+        pass
