@@ -19,12 +19,31 @@ jobs:
           python-version: "3.11"
       - run: make test
 
+  # Every recipe under simulated faults, and the conformance suite on a real etcd.
+  faults-and-etcd:
+    strategy:
+      fail-fast: false
+      matrix:
+        session: [sim, e2e(etcd)]
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/etcd/3.7/go.mod
+          cache-dependency-path: tests/etcd/3.7/go.sum
+      - run: make .venv/bin/nox && .venv/bin/nox -s "${{ matrix.session }}"
+
   portable:
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     steps:
