@@ -88,6 +88,19 @@ def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source
     assert [path.name for path in host.volume("data").iterdir()] == ["a"]
 
 
+def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> None:
+    init = code_blocks("deployment.md", "Compose")[1].splitlines()[0]
+    (host.home / "deploy").mkdir()
+    assert host.succeeds("env", f"--chdir={host.home}", *shlex.split(init), "--config-dir=/srv/coord")
+    variables = VARIABLES | {"ETCD_CONFIG_FILE": "/srv/coord/server.yaml"}
+    members = []
+    for name in ("coord1", "coord2", "coord3"):
+        mounts = {"/var/lib/coord": host.volume(name), "/srv/coord": host.home / "deploy/prod" / name}
+        members.append(host.start(name, COMMAND, variables, mounts, USER))
+    for member in members:
+        until(partial(is_healthy, member), "it is healthy", PATIENCE)
+
+
 def documented(page: str, heading: str) -> list[str]:
     """The commands in the first block under a heading in docs/operations."""
     return re.findall(r"^(?:\$ )?(coord .*?)(?: …| +#.*)?$", code_blocks(page, heading)[0], re.M)
