@@ -24,6 +24,7 @@ from coord._core.ops import Join
 from coord._core.validation import check_int
 from coord._wire import convert, methods
 from coord._wire import rpc_pb2 as pb
+from coord._wire.extensions_pb2 import TimesRequest, TimesResponse
 from coord._wire.methods import Method
 from coord._wire.statuses import LEASE_NOT_FOUND
 from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
@@ -167,6 +168,11 @@ def leases() -> Call[tuple[int, ...]]:
 def status(endpoint: str) -> Call[ServerStatus]:
     """Get the status of one endpoint."""
     return Call(methods.STATUS, pb.StatusRequest(), partial(convert.server_status, endpoint=endpoint))
+
+
+def times(first: int, last: int) -> Call[TimesResponse]:
+    """Get the times of a range of revisions."""
+    return Call(methods.TIMES, TimesRequest(first_revision=first, last_revision=last), lambda response: response)
 
 
 def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:

@@ -29,6 +29,7 @@ from coord._core.durations import CALL_SECONDS
 from coord._core.model import LeaseInfo, RangeResult
 from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, shielded
 from coord._core.warn import warn_caller
+from coord._wire.extensions_pb2 import TimesResponse
 from coord.errors import ClosedError
 from coord.ops import Compare, Get
 
@@ -113,6 +114,10 @@ class _NetworkBackend(BackendBase):
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
         """See `Backend.time_to_live`."""
         return await self._send(calls.time_to_live(lease, keys=False), deadline)
+
+    async def times(self, first: int, last: int, *, deadline: float | None) -> TimesResponse:
+        """Return the times of a range of revisions. Recipes cannot use this, because etcd does not support it."""
+        return await self._send(calls.times(first, last), deadline)
 
     def _start_keeper(self) -> None:
         self._keeper.start()

@@ -1,6 +1,8 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Optional as _Optional
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -13,3 +15,33 @@ class StatusExtension(_message.Message):
     peer_certificate_expiry: int
     disk_full: bool
     def __init__(self, coord_version: _Optional[str] = ..., peer_certificate_expiry: _Optional[int] = ..., disk_full: bool = ...) -> None: ...
+
+class TimesRequest(_message.Message):
+    __slots__ = ("first_revision", "last_revision")
+    FIRST_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LAST_REVISION_FIELD_NUMBER: _ClassVar[int]
+    first_revision: int
+    last_revision: int
+    def __init__(self, first_revision: _Optional[int] = ..., last_revision: _Optional[int] = ...) -> None: ...
+
+class TimesResponse(_message.Message):
+    __slots__ = ("enabled", "revisions", "times", "causes", "more")
+    class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[TimesResponse.Cause]
+        EXPIRED: _ClassVar[TimesResponse.Cause]
+        REVOKED: _ClassVar[TimesResponse.Cause]
+    NONE: TimesResponse.Cause
+    EXPIRED: TimesResponse.Cause
+    REVOKED: TimesResponse.Cause
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    TIMES_FIELD_NUMBER: _ClassVar[int]
+    CAUSES_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    enabled: bool
+    revisions: _containers.RepeatedScalarFieldContainer[int]
+    times: _containers.RepeatedScalarFieldContainer[float]
+    causes: _containers.RepeatedScalarFieldContainer[TimesResponse.Cause]
+    more: bool
+    def __init__(self, enabled: bool = ..., revisions: _Optional[_Iterable[int]] = ..., times: _Optional[_Iterable[float]] = ..., causes: _Optional[_Iterable[_Union[TimesResponse.Cause, str]]] = ..., more: bool = ...) -> None: ...

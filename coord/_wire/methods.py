@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from typing import Any, NamedTuple
 
-from coord._wire import election_pb2, lock_pb2, rpc_pb2
+from coord._wire import election_pb2, extensions_pb2, lock_pb2, rpc_pb2
 
 MessageType = Any  # type checkers do not know the constructors of the generated classes
 
@@ -49,7 +49,7 @@ class Method(NamedTuple):
 
 
 METHODS: dict[str, Method] = {}
-"""All methods, by path."""
+"""All of etcd's methods, by path."""
 
 
 def _method(
@@ -129,3 +129,6 @@ PROCLAIM = _method(_ELECTION, "Proclaim", election_pb2, "Proclaim")
 LEADER = _method(_ELECTION, "Leader", election_pb2, "Leader")
 OBSERVE = _method(_ELECTION, "Observe", election_pb2, "Leader", kind=Kind.SERVER_STREAM)
 RESIGN = _method(_ELECTION, "Resign", election_pb2, "Resign")
+
+TIMES = Method("/coord.History/Times", extensions_pb2.TimesRequest, extensions_pb2.TimesResponse, Kind.UNARY)
+"""Only the bundled server has this method, so it is not in `METHODS`."""

@@ -7,7 +7,7 @@ import sys
 import time
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,12 +16,11 @@ from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Command
 from coord.errors import PermissionDenied
+from coord.recipes._base.events import format_time
 
 if TYPE_CHECKING:
     from coord import Client
     from coord.types import EventHistory, HistoryEvent, Tenure
-
-_TIME_WIDTH: Final = len("2026-01-01 03:12:04 to 03:12:09")
 
 
 class _Moment(click.ParamType[float]):
@@ -60,24 +59,27 @@ def history(
 ) -> None:
     """Show what has happened, in order of revision.
 
-    This replays the last 100,000 revisions for one name, or 20,000 for everything, and needs no setup. Where the store
-    has no time for an event, it shows between which times the event happened.
+    This replays the last 100,000 revisions for one name, or 20,000 for everything, and more if --since needs them.
+    etcd records no times, so --since and --until work only on the bundled server.
     """
     if follow and until is not None:
         raise click.UsageError("--follow cannot be combined with --until")
     with options.connect() as client:
-        found = _replay(client, name, everything=everything)
-        _print_history(options, found.select(since=since, until=until), text)
+        found = _replay(client, name, until if since is None else since, everything=everything)
+        selected = found.select(since=since, until=until)
+        _print_coverage(found, selected)
+        _print_history(options, selected, text)
         for part in client.follow_history(name, after=found.revision) if follow else ():
             if (selected := part.select(text=text)).events:
-                _print_events(options, selected, {})
+                _print_events(options, selected, {}, arrived=time.time())
 
 
-def _replay(client: Client, name: str | None, *, everything: bool) -> EventHistory:
+def _replay(client: Client, name: str | None, back_to: float | None, *, everything: bool) -> EventHistory:
     if everything and not _is_bundled(client):
         output.problem("Warning: etcd delays all writes while it replays old revisions.")
     try:
-        return client.history(name, max_revisions=None if everything else coord.DEFAULT, on_progress=_show_progress)
+        max_revisions = None if everything else coord.DEFAULT
+        return client.history(name, max_revisions=max_revisions, back_to=back_to, on_progress=_show_progress)
     finally:
         _overwrite_line("")
 
@@ -99,10 +101,19 @@ def _overwrite_line(text: str) -> None:
         sys.stderr.flush()
 
 
-def _print_history(options: Options, history: EventHistory, text: str) -> None:
+def _print_coverage(history: EventHistory, selected: EventHistory) -> None:
     output.problem(history.describe_start() + (" --all goes further back." if history.begins == "limit" else ""))
     if not history.complete:
         output.problem("It may be incomplete, because this user may not read all keys that concern this name.")
+    if _count_undated(history) > _count_undated(selected):
+        output.problem("Undated events are omitted: the server has no times for them.")
+
+
+def _count_undated(history: EventHistory) -> int:
+    return sum(each.server_time is None for each in history.events)
+
+
+def _print_history(options: Options, history: EventHistory, text: str) -> None:
     endings = {each.ended: each for each in history.tenures() if each.ended and each.ended.action != "gap"}
     selected = history.select(text=text)
     if not options.json and not selected.events:
@@ -110,22 +121,21 @@ def _print_history(options: Options, history: EventHistory, text: str) -> None:
     _print_events(options, selected, endings)
 
 
-def _print_events(options: Options, history: EventHistory, endings: dict[HistoryEvent, Tenure]) -> None:
+def _print_events(
+    options: Options, history: EventHistory, endings: dict[HistoryEvent, Tenure], arrived: float | None = None
+) -> None:
     if options.json:
-        extent = {name: getattr(history, name) for name in ("first_revision", "revision", "begins", "complete")}
-        output.as_json(extent | {"events": [each._asdict() | {"time": each.time} for each in history.events]})
+        names = ("first_revision", "revision", "begins", "complete", "has_times", "first_time")
+        events = [each._asdict() | ({"arrived": arrived} if arrived else {}) for each in history.events]
+        output.as_json({name: getattr(history, name) for name in names} | {"events": events})
         return
-    for event in history.events:
+    times = [each.describe_time() or "-" for each in history.events]
+    width = max(map(len, times), default=0)
+    for event, when in zip(history.events, times, strict=True):
         message = event.message + _remark(event, endings.get(event))
-        output.line(f"{event.revision:>{len(str(history.revision))}}  {_when(event):<{_TIME_WIDTH}}  {message}")
-
-
-def _when(event: HistoryEvent) -> str:
-    earliest, latest = output.local_time(event.earliest or 0), output.local_time(event.latest or 0)
-    if not earliest or not latest:
-        return f"before {latest}" if latest else "time unknown"
-    day = earliest.partition(" ")[0]
-    return earliest if earliest == latest else f"{earliest} to {latest.removeprefix(f'{day} ')}"
+        if arrived and event.server_time is None:
+            message += f" [arrived {format_time(arrived)}]"
+        output.line(f"{event.revision:>{len(str(history.revision))}}  {when:<{width}}  {message}")
 
 
 def _remark(event: HistoryEvent, ended: Tenure | None) -> str:
@@ -133,10 +143,7 @@ def _remark(event: HistoryEvent, ended: Tenure | None) -> str:
         return f" [{event.detail}]"
     if event.action in ("acquired", "holding", "adopted"):
         return f" [fencing token {event.fence}]"
-    if ended is None or ended.acquired is None or ended.acquired.earliest is None or event.latest is None:
+    if ended is None or ended.acquired is None or ended.acquired.action == "holding":
         return ""
-    at_most = f"{max(0.0, event.latest - ended.acquired.earliest):.1f}"
-    at_least = f"{max(0.0, (event.earliest or 0) - (ended.acquired.latest or event.latest)):.1f}"
-    if at_least == at_most:
-        return f" [after {at_most} s]"
-    return f" [after at most {at_most} s]" if at_least == "0.0" else f" [after {at_least} to {at_most} s]"
+    began, end = ended.acquired.server_time, event.server_time
+    return f" [after {end - began:.1f} s]" if began and end and began <= end else ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ class Replay:
 
     Attributes:
         ranges: What the user was allowed to read when the replay began.
+        back_to: The Unix time that the replay was asked to reach, if any.
         history: None until the replay has finished, and after an error.
         percent: The progress of the replay; None while it waits for another one.
         error: Why there is no history.
@@ -35,10 +37,17 @@ class Replay:
     """
 
     ranges: Sequence[KeyRange]
+    back_to: float | None
     history: EventHistory | None = None
     percent: int | None = None
     error: Exception | None = None
     settled: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def falls_short_of(self, back_to: float | None) -> bool:
+        """Return whether another replay would come closer to a Unix time."""
+        if back_to is None or back_to >= (self.back_to or math.inf):
+            return False
+        return self.history is None or (self.history.begins == "limit" and back_to < (self.history.first_time or 0))
 
     def advance(self, done: int, total: int) -> None:
         """Record the progress, in revisions."""
@@ -62,17 +71,19 @@ class Replays:
         self._kept[name] = self._kept.pop(name)  # the most recently used comes last
         return self._kept[name][0]
 
-    async def open(self, name: str | None) -> Replay:
-        """Like `find`, but start a replay if there is none or it has failed, and wait briefly for it."""
+    async def open(self, name: str | None, back_to: float | None) -> Replay:
+        """Like `find`, but start a replay if there is none, or it has failed or is too short. Wait briefly for it."""
         replay = self.find(name)
-        if replay is None or replay.error is not None:
-            replay = self._start(name)
+        if replay is None or replay.error is not None or replay.falls_short_of(back_to):
+            replay = self._start(name, back_to)
             with suppress(TimeoutError):
                 await asyncio.wait_for(replay.settled.wait(), PATIENCE)
         return replay
 
-    def _start(self, name: str | None) -> Replay:
-        replay = Replay(self._feed.ranges)
+    def _start(self, name: str | None, back_to: float | None) -> Replay:
+        if name in self._kept:
+            self._drop(name)
+        replay = Replay(self._feed.ranges, back_to)
         task = asyncio.create_task(self._run(name, replay))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -88,7 +99,9 @@ class Replays:
         try:
             async with self._turn:
                 replay.percent = 0
-                history = await self._client.history(name, on_progress=replay.advance, timeout=_TIMEOUT)
+                history = await self._client.history(
+                    name, back_to=replay.back_to, on_progress=replay.advance, timeout=_TIMEOUT
+                )
             replay.history = history
             replay.settled.set()
             async for part in self._client.follow_history(name, after=history.revision):

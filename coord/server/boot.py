@@ -39,6 +39,7 @@ from coord.server.member.pause_detector import PauseDetector
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
+from coord.server.member.stamps import Stamper
 from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.identity import MemberIdentity, encode_identity
 from coord.server.raft.consensus import ConfState, total_size
@@ -208,6 +209,7 @@ def _assemble(
         lambda peer: network.senders.version(peer),
         lambda: DATA_VERSION if disk is None else disk.backend.format,
     )
+    raft.stamper = Stamper(environment.wall_time, guard.all_support)
     replica: Replica = Replica(
         identity,
         raft,

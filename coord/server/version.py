@@ -5,11 +5,11 @@ ETCD_VERSION = "3.7.4"
 
 STORAGE_VERSION = "3.7.0"
 
-DATA_VERSION = 3
+DATA_VERSION = 4
 """The newest log entry and storage format that this server supports.
 
 Version 2 added users, roles and the v2 API. Version 3 added the founding record, and members that join or are replaced
-by themselves.
+by themselves. Version 4 added the times of revisions.
 
 Increment it for any change that an older server would misread, and record the change in `commands.KIND_VERSIONS` and
 `backend.BUCKET_FORMATS`.

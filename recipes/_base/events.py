@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import ClassVar, Final, NamedTuple
@@ -36,8 +37,10 @@ class HistoryEvent(NamedTuple):
         lease: The lease of a holder, waiter or instance, otherwise 0.
         subject: The ID of a job or instance, or the key of a holder or waiter.
         fence: The fencing token that a holder has or a waiter would get, otherwise 0.
-        earliest: The Unix time before which it did not happen; None if unknown.
-        latest: The Unix time by which it had happened; None if unknown.
+        time: The Unix time, or None if it is unknown. Times may run backwards, because clocks can.
+        clock: Where `time` comes from: "server" (the leader's clock, to within 0.1 seconds), "client" (the server has
+            no time, but the acting client stored one), or "" if there is none.
+        cause: "expired" or "revoked" if the server recorded that the end of a lease led to this event, otherwise "".
         detail: An error message, which may contain secrets.
     """
 
@@ -52,14 +55,24 @@ class HistoryEvent(NamedTuple):
     lease: int = 0
     subject: str = ""
     fence: int = 0
-    earliest: float | None = None
-    latest: float | None = None
+    time: float | None = None
+    clock: str = ""
+    cause: str = ""
     detail: str = ""
 
     @property
-    def time(self) -> float | None:
-        """The Unix time of the event; None if only bounds are known."""
-        return self.earliest if self.earliest == self.latest else None
+    def server_time(self) -> float | None:
+        """`time` if the server recorded it, otherwise None."""
+        return self.time if self.clock == "server" else None
+
+    def describe_time(self) -> str:
+        """Return the local date, time and time zone, marked if they are a client's; "" if the event has no time."""
+        return "" if self.time is None else format_time(self.time) + (" (client)" if self.clock == "client" else "")
+
+
+def format_time(timestamp: float) -> str:
+    """Format a Unix time with its date and the local time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
 
 
 def valid_time(stored: float) -> float | None:
@@ -83,9 +96,12 @@ def new_event(
     detail: str = "",
 ) -> HistoryEvent:
     """Create an event from stored data, which anybody may have written. `at` is the time that the data states."""
-    host, pid, time = _clean(by.host) if by else "", by.pid if by else 0, valid_time(at)
+    host, pid, stated = _clean(by.host) if by else "", by.pid if by else 0, valid_time(at)
     texts = _clean(name), _clean(action), _clean(message), _clean(who or str(by or ""))
-    return HistoryEvent(revision, kind, *texts, host, pid, lease, _clean(subject), fence, time, time, _clean(detail))
+    clock = "" if stated is None else "client"
+    return HistoryEvent(
+        revision, kind, *texts, host, pid, lease, _clean(subject), fence, stated, clock, "", _clean(detail)
+    )
 
 
 def _clean(text: str) -> str:
@@ -115,20 +131,28 @@ def prefix_in(family: bytes, name: bytes | None) -> bytes:
 
 
 class Leases:
-    """What the process keys show about leases at the revision that is being decoded.
+    """What the process keys and the server show about leases at the revision that is being decoded.
 
     Attributes:
         processes: The processes whose leases existed before this revision.
         ended: The leases that end at this revision.
+        cause: "expired" or "revoked" if the server recorded that this revision ends a lease, otherwise "".
     """
 
     def __init__(self) -> None:
         self.processes: dict[int, ProcessInfo] = {}
         self.ended: set[int] = set()
+        self.cause = ""
 
     def has_ended(self, lease: int) -> bool | None:
-        """Return whether the lease ends at this revision; None if it has no process key that would show it."""
+        """Return whether the lease of a deleted key ends at this revision; None if nothing would show it."""
+        if self.cause:
+            return True
         return lease in self.ended if lease in self.processes else None
+
+    def describe_end(self) -> str:
+        """Return a clause that says how the lease ends."""
+        return "its lease " + {"expired": "expired", "revoked": "was revoked"}.get(self.cause, "ended")
 
 
 class Decoder(ABC):

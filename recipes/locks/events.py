@@ -10,7 +10,7 @@ from typing import Final
 
 from coord._core.keys import as_text
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in, valid_time
+from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in
 from coord.recipes._base.keys import HANDED_OVER, RWLOCKS, SEMAPHORES, WaitQueueId, wait_queue_of, writers_of
 from coord.recipes._base.owner import OwnerInfo, parse_owner
 from coord.recipes._base.processes import ProcessInfo
@@ -28,7 +28,7 @@ _SENTENCES: Final = {  # for a lock, and for an election
     "acquired": ("{who} acquired {what}", "{who} became the leader of {what}"),
     "withdrew": ("{who} stopped waiting for {what}", "{who} stopped campaigning for {what}"),
     "released": ("{who} released {what}", "{who} resigned as the leader of {what}"),
-    "lease_ended": ("{who} lost {what}: its lease ended", "{who} lost the leadership of {what}: its lease ended"),
+    "lease_ended": ("{who} lost {what}", "{who} lost the leadership of {what}"),
     "ended": ("{who} no longer holds {what}", "{who} is no longer the leader of {what}"),
     "handed_over": ("{who} detached {what} to hand it over",) * 2,
     "adopted": ("{who} adopted {what}",) * 2,
@@ -92,8 +92,7 @@ class LockDecoder(Decoder):
         for queue_id in self._queues:
             self._admit(queue_id)
         for each in self._contenders.values():
-            event = self._event(revision, each, "holding" if each.holds else "waiting")
-            yield event._replace(earliest=valid_time(each.requested_at))
+            yield self._event(revision, each, "holding" if each.holds else "waiting")
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
         """See `Decoder.decode`."""
@@ -140,10 +139,11 @@ class LockDecoder(Decoder):
         if not queue:
             del self._queues[gone.queue_id]
         lease_ended = self._leases.has_ended(gone.item.lease)
+        reason = f": {self._leases.describe_end()}" if lease_ended else ""
         if not gone.holds:
-            return self._event(revision, gone, "withdrew", ": its lease ended" if lease_ended else "")
+            return self._event(revision, gone, "withdrew", reason)
         action = "ended" if lease_ended is None else "lease_ended" if lease_ended else "released"
-        return self._event(revision, gone, action)
+        return self._event(revision, gone, action, reason)
 
     def _admit(self, queue_id: WaitQueueId) -> list[_Contender]:
         """Mark and return the waiters that have become holders."""

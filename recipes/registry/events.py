@@ -57,7 +57,7 @@ class ServiceDecoder(Decoder):
         if instance.state == LEAVING or lease_ended is False:
             return self._event(revision, instance, lease, "deregistered", "deregistered")
         if lease_ended:
-            return self._event(revision, instance, lease, "lease_ended", "left: its lease ended")
+            return self._event(revision, instance, lease, "lease_ended", f"left: {self._leases.describe_end()}")
         return self._event(revision, instance, lease, "ended", "left")
 
     def _event(self, revision: int, instance: Instance, lease: int, action: str, predicate: str) -> HistoryEvent:

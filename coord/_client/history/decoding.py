@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord._core.process_key import PROCESSES
 from coord.recipes._base.action_events import ActionDecoder, with_broken_locks
-from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of, valid_time
+from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of
 from coord.recipes._base.keys import is_reserved
-from coord.recipes._base.processes import parse_process, parse_processes
+from coord.recipes._base.processes import parse_processes
 from coord.recipes.config.events import ConfigDecoder
 from coord.recipes.jobs.events import PeriodicJobDecoder
 from coord.recipes.locks.events import LockDecoder
@@ -62,23 +62,21 @@ class Decoding:
             events += each.restore(revision, [item for item in items if family_of(item.key) in each.families])
         return events
 
-    def decode(self, changes: Sequence[WatchEvent]) -> tuple[list[HistoryEvent], dict[int, float]]:
-        """Return the events of the next changes, which are sorted by revision, and the times that revisions state."""
+    def decode(self, changes: Sequence[WatchEvent], causes: Mapping[int, str]) -> list[HistoryEvent]:
+        """Return the events of the next changes, which are sorted by revision. See `Times.causes`."""
         # A process key is written in the background, so it may follow the first keys of its lease.
-        started = self._learn([each.item for each in changes if each.kind is EventKind.PUT])
+        self._learn([each.item for each in changes if each.kind is EventKind.PUT])
         events: list[HistoryEvent] = []
         for revision, group in groupby(changes, revision_of):
+            self._leases.cause = causes.get(revision, "")
             events += self._decode_revision(revision, list(group))
-        stamps = {each.revision: each.time for each in events if each.time is not None}
-        return with_broken_locks(events), started | stamps
+        return with_broken_locks(events)
 
-    def _learn(self, items: Sequence[KeyValue]) -> dict[int, float]:
-        """Note the process keys among `items`, and return their times by revision."""
+    def _learn(self, items: Sequence[KeyValue]) -> None:
+        """Note the process keys among `items`."""
         keys = [item for item in items if item.key.startswith(PROCESSES)]
         self._leases.processes |= parse_processes(keys)
         self._lease_of |= {item.key: item.lease for item in keys}
-        found = ((item.mod_revision, parse_process(item)) for item in keys)
-        return {revision: process.started for revision, process in found if process and valid_time(process.started)}
 
     def _decode_revision(self, revision: int, changes: list[WatchEvent]) -> list[HistoryEvent]:
         deleted = (each.item.key for each in changes if each.kind is EventKind.DELETE)
@@ -90,4 +88,4 @@ class Decoding:
                 events += decoder.decode(revision, own)
         for lease in self._leases.ended:
             self._leases.processes.pop(lease, None)
-        return events
+        return [each._replace(cause=cause) for each in events] if (cause := self._leases.cause) else events

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import time
-from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from coord._client.backend import BackendBase, Watching
+from coord._client.backend import Watching
 from coord._client.history.decoding import Decoding, essentials, revision_of
 from coord._client.history.result import EventHistory
 from coord._client.history.scope import ALL_KEYS, Scope
-from coord._client.history.times import as_observed, with_bounds
+from coord._client.history.times import Times
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import WatchEvent
 from coord._wire.watch import WatchSpec
@@ -22,19 +20,16 @@ PART_SECONDS: Final = 0.25
 
 
 class Follower:
-    """Returns the history in consecutive parts.
+    """Returns the history in consecutive parts."""
 
-    An event that arrives now may be old, after an outage or if the reader is slow. So the store's revision is read
-    before each part: all later revisions are known to have happened after that read was sent.
-    """
-
-    def __init__(self, backend: BackendBase, scope: Scope, after: int) -> None:
-        self._backend = backend
+    def __init__(self, scope: Scope, after: int) -> None:
+        self._backend = scope.backend
         self._scope = scope
-        self._revision = after
+        self._revision = self._received = after
+        self._changes: list[WatchEvent] = []  # received, but not returned yet
         self._decoding = Decoding()
+        self._has_times = False
         self._watching: Watching | None = None
-        self._checkpoints: deque[tuple[int, float]] = deque()
 
     async def open(self) -> EventHistory:
         """Start watching, and return the first part, which is empty unless there is a gap."""
@@ -53,26 +48,27 @@ class Follower:
             with suppress(Compacted):
                 start = await scope.oldest_readable(self._revision, (await scope.header()).revision)
                 self._decoding, present = await scope.restore(start)
+                times = await scope.times(start, start)
                 break
         self._watching = Watching(self._backend, [WatchSpec(*each, start + 1, progress=True) for each in ranges])
-        after, self._revision = self._revision, start
+        after, self._has_times = self._revision, times.enabled
+        self._revision = self._received = start
         events = [_gap(after, start), *present] if start > after else []
-        return scope.history(with_bounds(events, {}, time.time()), after, start, "limit")
+        return scope.history(events, times, after, start, "limit")
 
     async def next(self) -> EventHistory:
         """Wait briefly, and return the next part. It is empty while the server is unreachable."""
-        after, changes = self._revision, list[WatchEvent]()
-        arrivals: dict[int, float] = {}
+        after, times, events = self._revision, Times(self._has_times), list[HistoryEvent]()
         with suppress(*TRANSIENT):
-            if self._watching is None:
+            if not self._changes:
+                await self._receive()
+            if self._watching is None and not self._changes:
                 return await self.open()
-            await self._add_checkpoint()
-        await self._receive(changes, arrivals)
-        events, stamps = self._decoding.decode(sorted(changes, key=revision_of))
-        bounded = with_bounds(events, stamps, time.time())
-        observed = [as_observed(each, self._not_before(each.revision), arrivals[each.revision]) for each in bounded]
-        self._not_before(self._revision + 1)  # discards the checkpoints that are no longer needed
-        return self._scope.history(observed, after, self._revision, "limit")
+            if changes := sorted(self._changes, key=revision_of):
+                times = await self._scope.times(revision_of(changes[0]), revision_of(changes[-1]))
+                events = self._decoding.decode(changes, times.causes)
+            self._revision, self._changes, self._has_times = self._received, [], times.enabled
+        return self._scope.history(events, times, after, self._revision, "limit")
 
     def close(self) -> None:
         """Stop watching."""
@@ -80,7 +76,7 @@ class Follower:
             self._watching.close()
             self._watching = None
 
-    async def _receive(self, changes: list[WatchEvent], arrivals: dict[int, float]) -> None:
+    async def _receive(self) -> None:
         until = self._backend.now() + PART_SECONDS
         if self._watching is None:
             await self._backend.sleep(until=until)
@@ -88,27 +84,12 @@ class Follower:
         try:
             while self._backend.now() < until:
                 batch = await self._watching.next(deadline=until)
-                changes += essentials(batch.events)
-                arrivals[batch.revision] = time.time()
-                self._revision = max(self._revision, batch.revision)
+                self._changes += essentials(batch.events)
+                self._received = max(self._received, batch.revision)
         except CallTimeout:
             return
         except Compacted:
             self.close()
-
-    async def _add_checkpoint(self) -> None:
-        sent = time.time()
-        revision = (await self._scope.header()).revision
-        if self._checkpoints and self._checkpoints[-1][0] == revision:
-            self._checkpoints.pop()
-        self._checkpoints.append((revision, sent))
-
-    def _not_before(self, revision: int) -> float | None:
-        """Return the last time at which the store was known not to have reached `revision`."""
-        checkpoints = self._checkpoints
-        while len(checkpoints) > 1 and checkpoints[1][0] < revision:
-            checkpoints.popleft()
-        return checkpoints[0][1] if checkpoints and checkpoints[0][0] < revision else None
 
 
 def _gap(after: int, until: int) -> HistoryEvent:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -10,7 +9,6 @@ from coord._client.connection.connection import AsyncConnection
 from coord._client.history.backlog import AsyncBacklog
 from coord._client.history.result import EventHistory, HistoryStart
 from coord._client.history.scope import Scope
-from coord._client.history.times import with_bounds
 from coord._core.coroutines import run_async
 from coord._core.durations import timeout_seconds
 from coord._core.model import Default
@@ -28,6 +26,7 @@ async def async_replay(
     connection: AsyncConnection,
     scope: Scope,
     max_revisions: int | Default | None,
+    back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
     """See `Client.history`."""
@@ -37,20 +36,23 @@ async def async_replay(
         check_int(max_revisions, "max_revisions", minimum=1)
     for _ in range(ATTEMPTS - 1):
         try:
-            return await _async_attempt(connection, scope, max_revisions, on_progress)
+            return await _async_attempt(connection, scope, max_revisions, back_to, on_progress)
         except (Compacted, Unavailable):  # the store was compacted, or the stream broke, during the replay
             continue
-    return await _async_attempt(connection, scope, max_revisions, on_progress)
+    return await _async_attempt(connection, scope, max_revisions, back_to, on_progress)
 
 
 async def _async_attempt(
     connection: AsyncConnection,
     scope: Scope,
     max_revisions: int | None,
+    back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
-    current, now = await run_async(scope.open()), time.time()
+    current = await run_async(scope.open())
     wanted = 1 if max_revisions is None else max(1, current - max_revisions)  # revision 1 is the empty store
+    if back_to is not None:
+        wanted = await run_async(_revision_before(scope, back_to, wanted, current))
     after = await run_async(scope.oldest_readable(wanted, current))
 
     def report(revision: int) -> None:
@@ -59,8 +61,16 @@ async def _async_attempt(
 
     report(after)
     decoding, present = await run_async(scope.restore(after))
+    times = await run_async(scope.times(after, current))
     backlog = AsyncBacklog(connection, scope.namespace, after, current, timeout_seconds(scope.timeout, None))
-    events, stamps = decoding.decode(await backlog.read(scope.ranges, report))
+    events = decoding.decode(await backlog.read(scope.ranges, report), times.causes)
     report(current)
     begins: HistoryStart = "compaction" if after > wanted else "start" if after == 1 else "limit"
-    return scope.history(with_bounds(present + events, stamps, now), after, current, begins)
+    return scope.history(present + events, times, after, current, begins)
+
+
+async def _revision_before(scope: Scope, time: float, revision: int, current: int) -> int:
+    """Go back from `revision` in growing steps, to one that is older than `time` or has no time."""
+    while revision > 1 and (written := (await scope.times(revision, revision)).of(revision)) and written >= time:
+        revision = max(1, revision - (current - revision + 1) // 2)
+    return revision

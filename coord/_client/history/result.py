@@ -6,7 +6,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from coord.recipes._base.events import HistoryEvent
+from coord.errors import UsageError
+from coord.recipes._base.events import HistoryEvent, format_time
 
 HistoryStart = Literal["start", "compaction", "limit"]
 
@@ -56,6 +57,9 @@ class EventHistory:
         begins: Why nothing older is included: this is the "start" of the store, there was a "compaction", or a "limit"
             was reached.
         complete: False if some keys were skipped because the user may not read them.
+        has_times: Whether the server records times. etcd does not, nor does a cluster until all members are upgraded.
+        first_time: The Unix time at which the history begins, or at which its times begin if the oldest revisions have
+            none. None if no revision has a time.
     """
 
     events: tuple[HistoryEvent, ...]
@@ -63,45 +67,68 @@ class EventHistory:
     revision: int
     begins: HistoryStart
     complete: bool
+    has_times: bool
+    first_time: float | None
 
     def describe_start(self) -> str:
         """Return a sentence that says where the history begins, and why."""
-        return f"The history begins at revision {self.first_revision:,}, {_REASONS[self.begins]}."
+        start = f"The history begins at revision {self.first_revision:,}, {_REASONS[self.begins]}."
+        if self.first_time is not None:
+            return f"{start} It is dated from {format_time(self.first_time)}."
+        return start if self.has_times else f"{start} This server records no times."
 
     def extended(self, part: EventHistory, *, limit: int | None = None) -> EventHistory:
         """Append the next part from `Client.follow_history`, and keep at most the newest `limit` events."""
         events = self.events + part.events
-        whole = replace(self, events=events, revision=part.revision, complete=self.complete and part.complete)
+        whole = replace(
+            part,
+            events=events,
+            first_revision=self.first_revision,
+            begins=self.begins,
+            complete=self.complete and part.complete,
+            first_time=self.first_time or part.first_time,
+        )
         if limit is None or len(events) <= limit:
             return whole
         cut = len(events) - limit
-        return replace(whole, events=events[cut:], first_revision=events[cut - 1].revision + 1, begins="limit")
+        dropped = events[cut - 1]
+        whole = replace(whole, first_revision=dropped.revision + 1, first_time=dropped.server_time or whole.first_time)
+        return replace(whole, events=events[cut:], begins="limit")
 
     def select(
         self, *, name: str | None = None, since: float | None = None, until: float | None = None, text: str = ""
     ) -> EventHistory:
-        """Return the history with only the matching events. Gaps in the range always match.
+        """Return the history with only the matching events. Gaps always match.
 
         Args:
             name: The name of an object. A trailing slash makes no difference.
-            since: Omit events that are known to have happened before this Unix time. All events of those who may have
-                held a lock or waited for it in the range are kept.
+            since: Omit the events before this Unix time, and those that have no time from the server. All events of
+                those who held a lock or waited for it in the range are kept.
             until: Likewise for events after this time.
             text: A part of the message, the name, the host or the process ID, in any case.
+
+        Raises:
+            UsageError: If `since` or `until` is given, but the server records no times.
         """
         events = self.events
         if name is not None:
             events = tuple(each for each in events if _is_gap(each) or each.name.rstrip("/") == name.rstrip("/"))
         if since is not None or until is not None:
+            if not self.has_times:
+                raise UsageError("a time range needs the times of revisions, which this server does not record")
             start, end = -math.inf if since is None else since, math.inf if until is None else until
             tenures = replace(self, events=events).tenures()
-            present = {
-                _identity(each.requested) for each in tenures if _overlaps(each.requested, each.ended, start, end)
-            }
-            events = tuple(each for each in events if _overlaps(each, each, start, end) or _identity(each) in present)
+            present = {_identity(each.requested) for each in tenures if self._overlaps(each, start, end)}
+            events = tuple(each for each in events if _is_within(each, start, end) or _identity(each) in present)
         if text:
             events = tuple(each for each in events if _is_gap(each) or text.casefold() in _searchable(each))
         return replace(self, events=events)
+
+    def _overlaps(self, tenure: Tenure, start: float, end: float) -> bool:
+        began = tenure.requested.server_time or self.first_time
+        ended = math.inf if tenure.ended is None else tenure.ended.server_time
+        # If a clock stepped back, the end has the earlier time.
+        return began is not None and ended is not None and min(began, ended) <= end and max(began, ended) >= start
 
     def tenures(self) -> list[Tenure]:
         """Return the holders and waiters of all locks and elections, in order of arrival."""
@@ -140,9 +167,8 @@ def _identity(event: HistoryEvent) -> tuple[str, int]:
     return event.subject, event.fence
 
 
-def _overlaps(first: HistoryEvent, last: HistoryEvent | None, start: float, end: float) -> bool:
-    began_in_time = first.earliest is None or first.earliest <= end
-    return began_in_time and (last is None or last.latest is None or last.latest >= start)
+def _is_within(event: HistoryEvent, start: float, end: float) -> bool:
+    return _is_gap(event) or (event.server_time is not None and start <= event.server_time <= end)
 
 
 def _searchable(event: HistoryEvent) -> str:

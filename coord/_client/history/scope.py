@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from coord._client.history.decoding import Decoding
 from coord._client.history.result import EventHistory, HistoryStart
-from coord._core.backend import Backend
+from coord._client.history.times import Times
+from coord._client.network_backend import AsyncBackend, BlockingBackend
 from coord._core.durations import Timeout
 from coord._core.keys import EVERYTHING, as_text, prefix_end
 from coord._core.model import Header, KeyValue, RangeResult
 from coord._core.process_key import PROCESSES
-from coord.errors import Compacted, PermissionDenied, UsageError
+from coord.errors import Compacted, PermissionDenied, Unsupported, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.events import HistoryEvent
@@ -37,7 +39,7 @@ class Scope:
         complete: Whether all ranges are readable.
     """
 
-    backend: Backend
+    backend: AsyncBackend | BlockingBackend
     namespace: bytes
     name: bytes | None
     timeout: Timeout
@@ -96,13 +98,30 @@ class Scope:
                 items += await self._read_all(*keys, revision)
         return decoding, decoding.restore(revision, items)
 
+    async def times(self, first: int, last: int) -> Times:
+        """Return the times of a range of revisions. There are none on etcd."""
+        times = Times()
+        with suppress(Unsupported):
+            while True:
+                page = await self.backend.times(first, last, deadline=call_deadline(self.backend, self.timeout))
+                times.add(page)
+                if not page.more:
+                    break
+                first = page.revisions[-1]
+        return times
+
     def without_processes(self) -> None:
         """Leave out the process keys."""
         self.ranges = tuple(each for each in self.ranges if each != all_of(PROCESSES)) or self.ranges
 
-    def history(self, events: Iterable[HistoryEvent], after: int, revision: int, begins: HistoryStart) -> EventHistory:
-        """Return the history that consists of those events that concern this scope."""
-        found = EventHistory(tuple(events), after + 1, revision, begins, self.complete)
+    def history(
+        self, events: Iterable[HistoryEvent], times: Times, after: int, revision: int, begins: HistoryStart
+    ) -> EventHistory:
+        """Return the history of those events that concern this scope. The server's times replace the clients'."""
+        dated = tuple(
+            each._replace(time=time, clock="server") if (time := times.of(each.revision)) else each for each in events
+        )
+        found = EventHistory(dated, after + 1, revision, begins, self.complete, times.enabled, times.first())
         return found if self.name is None else found.select(name=as_text(self.name))
 
     async def _read(self, request: Get) -> RangeResult:

@@ -1,43 +1,43 @@
-"""Gives times to events. Revisions have none, so they come from the data that was read, or from watching."""
+"""The times at which the bundled server wrote its revisions."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from bisect import bisect_right
+from dataclasses import dataclass, field
 from typing import Final
 
-from coord.recipes._base.events import HistoryEvent
+from coord._wire.extensions_pb2 import TimesResponse
+from coord.recipes._base.events import valid_time
 
-EXACT_SECONDS: Final = 1.0
-"""An event counts as seen live if it is known to have happened at most this long before it arrived."""
-
-_LOOKAHEAD: Final = 8
+_CAUSES: Final[dict[int, str]] = {TimesResponse.EXPIRED: "expired", TimesResponse.REVOKED: "revoked"}
 
 
-def with_bounds(events: Iterable[HistoryEvent], stamps: Mapping[int, float], now: float) -> Iterator[HistoryEvent]:
-    """Bound each event without a time by the times of the nearest revisions that state one, or by `now`."""
-    revisions = sorted(stamps)
-    times = [stamps[each] for each in revisions]
-    for event in events:
-        if event.time is not None:
-            yield event
-        elif (stamp := stamps.get(event.revision)) is not None:
-            yield event._replace(earliest=stamp, latest=stamp)
-        else:
-            at = bisect_left(revisions, event.revision)
-            earliest = times[at - 1] if at else event.earliest
-            # Clocks differ and requests overtake each other, so a later revision may state an earlier time.
-            later = (each for each in (*times[at : at + _LOOKAHEAD], now) if earliest is None or each > earliest)
-            latest = next(later, None)
-            yield event._replace(earliest=None if latest is None else earliest, latest=latest or now)
+@dataclass(slots=True)
+class Times:
+    """A part of the server's table, in which a row applies to all revisions up to the next row.
 
+    Attributes:
+        enabled: Whether the server records times.
+        causes: "expired" or "revoked" for each revision that ended a lease.
+    """
 
-def as_observed(event: HistoryEvent, not_before: float | None, arrived: float) -> HistoryEvent:
-    """Apply what a watcher knows: the event had not happened at `not_before`, and had when it arrived."""
-    if not_before is not None and 0 <= arrived - not_before <= EXACT_SECONDS:
-        return event._replace(earliest=arrived, latest=arrived)
-    if event.time is not None:
-        return event
-    latest = min(arrived, event.latest or arrived)
-    lower = [each for each in (event.earliest, not_before) if each is not None and each < latest]
-    return event._replace(earliest=max(lower, default=None), latest=latest)
+    enabled: bool = False
+    causes: dict[int, str] = field(default_factory=dict)
+    _revisions: list[int] = field(default_factory=list)
+    _times: list[float] = field(default_factory=list)
+
+    def add(self, page: TimesResponse) -> None:
+        """Append the next rows."""
+        self.enabled |= page.enabled
+        self._revisions += page.revisions
+        self._times += page.times
+        self.causes |= {at: _CAUSES[cause] for at, cause in zip(page.revisions, page.causes, strict=True) if cause}
+
+    def of(self, revision: int) -> float | None:
+        """Return the time of a revision, or None if it has none."""
+        row = bisect_right(self._revisions, revision)
+        return valid_time(self._times[row - 1]) if row else None
+
+    def first(self) -> float | None:
+        """Return the time of the first row that has one."""
+        return next(filter(None, map(valid_time, self._times)), None)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 from coord.console import past, timeline
 from coord.console.page import PAGE_SIZE, PageRequest
-from coord.console.timeline import Stay
-from coord.console.times import Bounds, bounds_of
 from coord.types import EventHistory, HistoryEvent, Tenure
 
 _LOCKS: Final = ("lock", "rwlock", "semaphore")
@@ -67,23 +64,13 @@ async def lock_history(page: PageRequest) -> dict[str, Any]:
         return sorted(tenures, key=lambda each: -each.ended.revision if each.ended else -math.inf)
 
     loaded = await past.load(page, page.text("name"), last_ended_first)
-    tenures, now = loaded.derived or [], time.time()
-
-    def stay(tenure: Tenure) -> Stay:
-        if tenure.ended is not None and tenure.ended.action != "gap":
-            return Stay(tenure, "ended", bounds_of(tenure.ended))
-        if tenure.ended is None:
-            return Stay(tenure, "present", Bounds(now, now))
-        return Stay(tenure, "unrecorded", Bounds())
-
+    tenures = loaded.derived or []
     listed = page.paginate(tenures, "tenures", 20)
-    window = Bounds(loaded.since or -math.inf, loaded.until or math.inf)
     return {
         "past": loaded,
         "tenures": listed,
-        "stay": stay,
-        "timeline": timeline.lay_out([stay(each) for each in tenures[: timeline.MAX_STAYS + 1]], window),
-        "drawn": timeline.MAX_STAYS,
+        "timeline": timeline.lay_out(tenures, loaded.since, loaded.until),
+        "drawn": timeline.MAX_TENURES,
         "is_election": any(each.kind == "election" for each in listed.items),
     }
 

@@ -65,7 +65,9 @@ class LeaseOwners:
         for lease, each in self._owners.items():
             if each == owner and lease in self._lessor:
                 with suppress(Refused):  # the lease expires instead
-                    self._replica.propose(user=ROOT, lease_revoke=LeaseRevokeRequest(ID=lease))
+                    # With a term, the history shows it as an expiry.
+                    revocation = LeaseRevokeRequest(ID=lease)
+                    self._replica.propose(user=ROOT, lease_revoke=revocation, only_in_term=self._replica.term)
 
     def _unwatch(self, owner: str) -> None:
         descriptor = self._descriptors.pop(owner)

@@ -14,11 +14,11 @@ from typing import Final
 
 from coord._core.version import __version__
 from coord._wire import methods, rpc_pb2
-from coord._wire.extensions_pb2 import StatusExtension
+from coord._wire.extensions_pb2 import StatusExtension, TimesRequest, TimesResponse
 from coord._wire.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
 from coord.server.local_member import LocalMember
 from coord.server.member.full_disk import OUT_OF_SERVICE
-from coord.server.runtime.pending import pending_for
+from coord.server.runtime.pending import after, pending_for
 from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.backup_file import tree_parts
 from coord.server.storage.bbolt import first_pages
@@ -56,6 +56,7 @@ class MaintenanceApi:
             Route(methods.DOWNGRADE, self.downgrade, Rule.ADMIN),
             Route(methods.MOVE_LEADER, self.move_leader, Rule.ADMIN),
             Route(methods.ALARM, self.alarm, Rule.USER),
+            Route(methods.TIMES, self.times, Rule.USER),
         ]
 
     def status(self, ctx: Context, request: rpc_pb2.StatusRequest) -> rpc_pb2.StatusResponse:
@@ -91,6 +92,17 @@ class MaintenanceApi:
         )
         response.MergeFromString(extra.SerializeToString())
         return response
+
+    def times(self, ctx: Context, request: TimesRequest) -> Reply:
+        """Return the times of some revisions. The client may have seen them on a member that is ahead of this one."""
+
+        def read() -> TimesResponse:
+            response = self._state.times.read(request.first_revision, request.last_revision)
+            response.enabled = bool(response.revisions) or self._replica.records_times
+            self._replica.scheduler.charge(len(response.revisions) // 8)
+            return response
+
+        return after(self._replica.read_barrier(), read)
 
     def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Reply:
         """Hash this member's keys. As in etcd, hashes are only comparable between members of the same version."""

@@ -42,8 +42,12 @@ class EntryApplier:
         if not data:
             if changes_members:
                 self._consensus.apply_change(entry.data)
+            else:  # a term begins, and its leader may not know yet that all members support times
+                self._state.times.interrupt(self._state.revision + 1)
             return _NO_REQUEST
         envelope = commands.decode(data)
+        if envelope.time:
+            self._state.times.stamp(self._state.revision + 1, envelope.time)
         result: Any = None
         failure: Refused | None = None
         try:
@@ -51,6 +55,8 @@ class EntryApplier:
                 raise Refused(NOT_LEADER)
             result = self._state.begin(envelope, answered=envelope.request_id in self._pending)
             if isinstance(result, GeneratorType):
+                if envelope.HasField("lease_revoke"):
+                    result = self._revocation_steps(envelope, result)
                 return _outcome_steps(envelope, result)
             if changes_members:
                 self._consensus.apply_change(entry.data)
@@ -62,6 +68,14 @@ class EntryApplier:
         except Refused as refused:
             failure = refused
         return envelope, result, failure
+
+    def _revocation_steps(self, envelope: Envelope, steps: Steps[Any]) -> Steps[Any]:
+        """Record why a lease ended, if it had keys. Only the server's own revocations are limited to a term."""
+        before = self._state.revision
+        response = yield from steps
+        if self._state.revision > before:
+            self._state.times.end_lease(self._state.revision, expired=envelope.only_in_term != 0)
+        return response
 
 
 def _outcome_steps(envelope: Envelope, steps: Steps[Any]) -> Steps[Outcome]:

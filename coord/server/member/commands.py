@@ -15,8 +15,11 @@ from coord.server.state.entry_pb2 import Envelope, MembershipChange
 VERSION = 1
 """The envelope version of most entries."""
 
-MAX_VERSION = 2
+_CHANGE_VERSION = 2
 """The envelope version of the changes in `CHANGE_VERSIONS`. An older server must stop there, not misread their kind."""
+
+MAX_VERSION = 3
+"""The envelope version of entries with a time. An older server that ignored it would later report wrong times."""
 
 _KINDS_ADDED = {
     1: "put delete_range txn compaction lease_grant lease_revoke lease_checkpoint alarm "
@@ -95,9 +98,14 @@ def encode_change(request_id: int, member_id: int, change: MembershipChange) -> 
     kind = _CHANGE_KINDS.get(change.kind, ChangeKind.UPDATE)
     if change.kind == MembershipChange.ADD:
         kind = ChangeKind.ADD_LEARNER if change.member.isLearner else ChangeKind.ADD_VOTER
-    version = MAX_VERSION if change.kind in CHANGE_VERSIONS else VERSION
+    version = _CHANGE_VERSION if change.kind in CHANGE_VERSIONS else VERSION
     envelope = Envelope(version=version, request_id=request_id, member_id=member_id, membership_change=change)
     return ConfChange(kind, change.member.ID, envelope.SerializeToString()).encode()
+
+
+def encode_stamp(time: float) -> bytes:
+    """Return the bytes that add a time to an encoded command when they are appended to it."""
+    return Envelope(version=MAX_VERSION, time=time).SerializeToString()
 
 
 def decode(data: bytes) -> Envelope:

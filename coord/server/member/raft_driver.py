@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coord.server.member import commands
+from coord.server.member.stamps import Stamper
 from coord.server.raft import membership, receiving, unknown_senders
 from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
@@ -37,11 +38,16 @@ RETAINED_BYTES: Final = 1 << 30
 
 
 class RaftDriver(RaftNode):
-    """One member's Raft node; see `coord.server.raft.consensus`."""
+    """One member's Raft node; see `coord.server.raft.consensus`.
+
+    Attributes:
+        stamper: Adds times to the entries that this member appends as the leader. By default it adds none.
+    """
 
     def __init__(self, settings: Settings, log: MemoryStorage, catch_up: int) -> None:
         """`catch_up` is the number of entries kept before a snapshot for slow followers."""
         super().__init__(settings, log)
+        self.stamper = Stamper(float, lambda version: False)
         self._log = log
         self._catch_up = catch_up
         self._retained: dict[int, int] = {}  # member -> index of the snapshot that it is being sent
@@ -57,7 +63,11 @@ class RaftDriver(RaftNode):
             change = ConfChange.decode(data)
             if not membership.can_propose(self._core) or self._yields_leadership(change):
                 return False
-        return receiving.propose(self._core, kind, data)
+        elif data:
+            data += self.stamper.stamp(self._core.term)
+        if not (appended := receiving.propose(self._core, kind, data)):
+            self.stamper.reset()
+        return appended
 
     def accepts_from_unknown(self, message: Message) -> bool:
         """Return whether a message whose sender is not in the membership may be passed to `step`."""

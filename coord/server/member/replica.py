@@ -167,6 +167,11 @@ class Replica:
         return self._consensus.leader == self.identity.member_id
 
     @property
+    def records_times(self) -> bool:
+        """Whether this member knows that new revisions get a time."""
+        return self._consensus.stamper.enabled
+
+    @property
     def pending_count(self) -> int:
         """Number of requests awaiting a response."""
         return len(self._pending)

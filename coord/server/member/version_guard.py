@@ -50,10 +50,17 @@ class VersionGuard:
             return None
         return pending_for(self._wait(needed, replaced))
 
+    def all_support(self, needed: int) -> bool:
+        """Return whether all members are known to have this version, without waiting."""
+        return needed <= self._stored() or all((each or 0) >= needed for each in self._versions().values())
+
+    def _versions(self, replaced: int = 0) -> dict[int, int | None]:
+        others = (each.ID for each in self._members.list() if each.ID not in (self._own_id, replaced))
+        return {member: self._version_of(member) for member in others}
+
     def _unknown(self, needed: int, replaced: int) -> list[int]:
         """Return the members whose version is unknown, or raise if any member is too old."""
-        others = [each.ID for each in self._members.list() if each.ID not in (self._own_id, replaced)]
-        versions = {member: self._version_of(member) for member in others}
+        versions = self._versions(replaced)
         for member, version in versions.items():
             if version is not None and version < needed:
                 raise _refusal(needed, f"member {member:x} has version {version}; upgrade it")

@@ -68,8 +68,9 @@ class GrpcProxy:
         self._cache = ReadCache(cache_ttl_s)
         self._watches = Watches(partial(self._open_stream, methods.WATCH))
         self._health = Health()
+        routes = [*map(self._route, (*METHODS.values(), methods.TIMES)), *self._health.routes()]
         # The members log slow calls. Here, every wait for a lock would count as slow.
-        self._table = Table([*map(self._route, METHODS.values()), *self._health.routes()], slow_seconds=math.inf)
+        self._table = Table(routes, slow_seconds=math.inf)
         pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
         self._server = GrpcServer(
             self._table,

@@ -28,6 +28,7 @@ from coord.server.state.auth import AuthStore, Caller, Logins
 from coord.server.state.entry_pb2 import Envelope, Login
 from coord.server.state.lessor import Lessor
 from coord.server.state.members import Members
+from coord.server.state.times import RevisionTimes
 from coord.server.state.txn import RESPONSE_TOO_LARGE, Transaction, Writer, drop_reads
 from coord.server.state.v2.store import V2Store
 from coord.server.storage.backend import StorageBackend
@@ -63,6 +64,7 @@ class StateMachine:
         self.members = Members(backend)
         self.auth = AuthStore(backend, self.lessor, Logins(now, auth_token_ttl))
         self.v2 = V2Store(backend)
+        self.times = RevisionTimes(backend)
         self._ids = b"\x08%b\x10%b" % (varint(cluster_id), varint(member_id))
         self._cluster_id, self._member_id = cluster_id, member_id
         self._term = term
@@ -333,11 +335,12 @@ class StateMachine:
     @property
     def compaction_pending(self) -> bool:
         """Whether any compacted data has yet to be removed."""
-        return is_compaction_pending(self.store)
+        return is_compaction_pending(self.store) or self.times.rows_before(self.compact_revision) > 0
 
     def compaction_steps(self) -> Steps[None]:
         """Remove compacted data; see `compact_steps`. Run this while `compaction_pending` is true."""
-        return compact_steps(self.store)
+        yield from self.times.compact_steps(self.compact_revision)
+        yield from compact_steps(self.store)
 
     # --- restoring
 
@@ -347,6 +350,7 @@ class StateMachine:
         self.members.load()
         self.auth.load()
         yield from self.v2.load()
+        yield from self.times.load()
         yield from self.lessor.load((yield from self.store.load()))
 
     def adopt(self, loaded: StateMachine) -> None:
@@ -355,6 +359,7 @@ class StateMachine:
         self.store.adopt(loaded.store)
         self.lessor.adopt(loaded.lessor)
         self.v2.adopt(loaded.v2)
+        self.times.adopt(loaded.times)
         self.alarms.load()
         self.members.load()
         self.auth.logins.clear()  # the skipped entries may have revoked them

@@ -34,6 +34,7 @@ class Bucket(enum.Enum):
     AUTH_ROLES = "authRoles"
     V2 = "v2"  # nodes and recent events of the v2 API
     CLUSTER = "coordCluster"  # the founding record, and the learners that the leader must promote
+    TIMES = "coordTimes"  # 8-byte big-endian revision -> time and cause
 
     # Every read looks up its bucket in a dict, and `Enum.__hash__` is a Python function that is as slow as the read
     # itself.
@@ -87,10 +88,17 @@ class StorageBackend(Protocol):
     def size_in_use(self) -> int: ...
 
 
-FORMAT = 3
+FORMAT = 4
 """The latest format version, numbered like `version.DATA_VERSION`."""
 
-BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2, Bucket.CLUSTER: 3}
+BUCKET_FORMATS = {
+    Bucket.AUTH: 2,
+    Bucket.AUTH_USERS: 2,
+    Bucket.AUTH_ROLES: 2,
+    Bucket.V2: 2,
+    Bucket.CLUSTER: 3,
+    Bucket.TIMES: 4,
+}
 """The format required once these buckets have records. Older servers would silently ignore them."""
 
 APPLIED_INDEX = b"consistent_index"

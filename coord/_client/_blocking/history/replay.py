@@ -3,15 +3,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from coord._client._blocking.connection.connection import Connection
 from coord._client._blocking.history.backlog import Backlog
-from coord._client.history.replay import ATTEMPTS, REVISIONS_FOR_ALL, REVISIONS_FOR_ONE
+from coord._client.history.replay import ATTEMPTS, REVISIONS_FOR_ALL, REVISIONS_FOR_ONE, _revision_before
 from coord._client.history.result import EventHistory, HistoryStart
 from coord._client.history.scope import Scope
-from coord._client.history.times import with_bounds
 from coord._core.coroutines import run_blocking
 from coord._core.durations import timeout_seconds
 from coord._core.model import Default
@@ -23,6 +21,7 @@ def replay(
     connection: Connection,
     scope: Scope,
     max_revisions: int | Default | None,
+    back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
     """See `Client.history`."""
@@ -32,20 +31,23 @@ def replay(
         check_int(max_revisions, "max_revisions", minimum=1)
     for _ in range(ATTEMPTS - 1):
         try:
-            return _attempt(connection, scope, max_revisions, on_progress)
+            return _attempt(connection, scope, max_revisions, back_to, on_progress)
         except (Compacted, Unavailable):  # the store was compacted, or the stream broke, during the replay
             continue
-    return _attempt(connection, scope, max_revisions, on_progress)
+    return _attempt(connection, scope, max_revisions, back_to, on_progress)
 
 
 def _attempt(
     connection: Connection,
     scope: Scope,
     max_revisions: int | None,
+    back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
-    current, now = run_blocking(scope.open()), time.time()
+    current = run_blocking(scope.open())
     wanted = 1 if max_revisions is None else max(1, current - max_revisions)  # revision 1 is the empty store
+    if back_to is not None:
+        wanted = run_blocking(_revision_before(scope, back_to, wanted, current))
     after = run_blocking(scope.oldest_readable(wanted, current))
 
     def report(revision: int) -> None:
@@ -54,8 +56,9 @@ def _attempt(
 
     report(after)
     decoding, present = run_blocking(scope.restore(after))
+    times = run_blocking(scope.times(after, current))
     backlog = Backlog(connection, scope.namespace, after, current, timeout_seconds(scope.timeout, None))
-    events, stamps = decoding.decode(backlog.read(scope.ranges, report))
+    events = decoding.decode(backlog.read(scope.ranges, report), times.causes)
     report(current)
     begins: HistoryStart = "compaction" if after > wanted else "start" if after == 1 else "limit"
-    return scope.history(with_bounds(present + events, stamps, now), after, current, begins)
+    return scope.history(present + events, times, after, current, begins)

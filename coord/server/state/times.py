@@ -1,0 +1,87 @@
+"""When each revision was written, by the leader's clock, and whether it ended a lease.
+
+The times are for the history only, and nothing else may depend on them: they run backwards if a clock does. They are
+kept apart from the records, so that responses, hashes and snapshot files stay the same as etcd's.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from bisect import bisect_right
+from typing import Final
+
+from coord._wire.extensions_pb2 import TimesResponse
+from coord.server.runtime.steps import STEP, Steps
+from coord.server.storage.backend import Bucket, StorageBackend
+
+UNKNOWN: Final = 0.0
+ROWS_PER_RESPONSE: Final = 5_000
+
+_KEY: Final = struct.Struct(">q")
+_VALUE: Final = struct.Struct(">dB")
+
+
+class RevisionTimes:
+    """A sparse table: a revision has the time of the last row at or before it, but only the cause of its own row."""
+
+    def __init__(self, backend: StorageBackend) -> None:
+        self._backend = backend
+        self._revisions, self._times, self._causes = array("q"), array("d"), array("B")
+
+    def stamp(self, revision: int, time: float) -> None:
+        """Set the time of the next revision, and of those that follow it."""
+        self._write(revision, time, TimesResponse.NONE)
+
+    def interrupt(self, revision: int) -> None:
+        """Leave the revisions from the next one on without a time, until there is another stamp."""
+        if self._revisions:
+            self.stamp(revision, UNKNOWN)
+
+    def end_lease(self, revision: int, *, expired: bool) -> None:
+        """Record that the newest revision deleted the keys of a lease."""
+        if self._revisions:
+            self._write(revision, self._times[-1], TimesResponse.EXPIRED if expired else TimesResponse.REVOKED)
+
+    def _write(self, revision: int, time: float, cause: int) -> None:
+        self._backend.put(Bucket.TIMES, _KEY.pack(revision), _VALUE.pack(time, cause))
+        if self._revisions and self._revisions[-1] == revision:
+            self._times[-1], self._causes[-1] = time, cause
+        else:
+            self._append(revision, time, cause)
+
+    def _append(self, revision: int, time: float, cause: int) -> None:
+        self._revisions.append(revision)
+        self._times.append(time)
+        self._causes.append(cause)
+
+    def read(self, first: int, last: int) -> TimesResponse:
+        """Return the first rows that apply to a range of revisions."""
+        start, end = self.rows_before(first), bisect_right(self._revisions, last)
+        rows = slice(start, min(end, start + ROWS_PER_RESPONSE))
+        response = TimesResponse(revisions=self._revisions[rows], times=self._times[rows], more=rows.stop < end)
+        response.causes.extend(self._causes[rows])  # type: ignore[arg-type]
+        return response
+
+    def rows_before(self, revision: int) -> int:
+        """Return the number of rows that apply only to earlier revisions."""
+        return max(0, bisect_right(self._revisions, revision) - 1)
+
+    def compact_steps(self, revision: int) -> Steps[None]:
+        """Delete the rows that apply only to earlier revisions."""
+        while count := min(self.rows_before(revision), STEP):
+            for each in self._revisions[:count]:
+                self._backend.delete(Bucket.TIMES, _KEY.pack(each))
+            del self._revisions[:count], self._times[:count], self._causes[:count]
+            yield count
+
+    def load(self) -> Steps[None]:
+        """Read the table from the backend."""
+        self.adopt(RevisionTimes(self._backend))
+        for key, value in self._backend.scan(Bucket.TIMES):
+            self._append(*_KEY.unpack(key), *_VALUE.unpack(value))
+            yield 1
+
+    def adopt(self, loaded: RevisionTimes) -> None:
+        """Adopt a table that was loaded from the backend's current data."""
+        self._revisions, self._times, self._causes = loaded._revisions, loaded._times, loaded._causes
