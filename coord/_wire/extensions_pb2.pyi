@@ -1,8 +1,9 @@
+from coord._wire import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -25,7 +26,7 @@ class TimesRequest(_message.Message):
     def __init__(self, first_revision: _Optional[int] = ..., last_revision: _Optional[int] = ...) -> None: ...
 
 class TimesResponse(_message.Message):
-    __slots__ = ("enabled", "revisions", "times", "causes", "more")
+    __slots__ = ("header", "enabled", "revisions", "times", "causes", "more")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[TimesResponse.Cause]
@@ -34,14 +35,16 @@ class TimesResponse(_message.Message):
     NONE: TimesResponse.Cause
     EXPIRED: TimesResponse.Cause
     REVOKED: TimesResponse.Cause
+    HEADER_FIELD_NUMBER: _ClassVar[int]
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     REVISIONS_FIELD_NUMBER: _ClassVar[int]
     TIMES_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
     enabled: bool
     revisions: _containers.RepeatedScalarFieldContainer[int]
     times: _containers.RepeatedScalarFieldContainer[float]
     causes: _containers.RepeatedScalarFieldContainer[TimesResponse.Cause]
     more: bool
-    def __init__(self, enabled: bool = ..., revisions: _Optional[_Iterable[int]] = ..., times: _Optional[_Iterable[float]] = ..., causes: _Optional[_Iterable[_Union[TimesResponse.Cause, str]]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., enabled: bool = ..., revisions: _Optional[_Iterable[int]] = ..., times: _Optional[_Iterable[float]] = ..., causes: _Optional[_Iterable[_Union[TimesResponse.Cause, str]]] = ..., more: bool = ...) -> None: ...

@@ -15,7 +15,7 @@ import pytest
 
 import coord
 import coord.aio
-from coord.errors import PermissionDenied
+from coord.errors import PermissionDenied, UsageError
 from coord.types import EventHistory, HistoryEvent
 from tests.conformance.conftest import QUICK
 from tests.conftest import make_server
@@ -61,7 +61,9 @@ def join(client: coord.Client, prefix: str, **fields: int) -> str:
     return key
 
 
-def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(client: coord.Client, other: coord.Client) -> None:
+def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
+    client: coord.Client, other: coord.Client, server_kind: str
+) -> None:
     named_lease(client)
     named_lease(other)
     began = time.time()
@@ -77,8 +79,10 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(client: coord.Client,
     assert history.events[4].message == f"{ME} acquired invoices after {ME}"
     assert [(each.who, each.fence) for each in history.tenures()] == [(ME, first.fence), (ME, second.fence)]
     request, release = history.events[2:4]
-    assert began - 0.001 <= (request.time or 0) == release.earliest
-    assert (request.time or 0) < (release.latest or 0) <= time.time()
+    assert history.has_times == (not server_kind.startswith("etcd"))
+    assert (request.clock, release.clock) == (("server", "server") if history.has_times else ("client", ""))
+    assert all(began - 0.11 <= each.time <= time.time() for each in history.events if each.time is not None)
+    assert history.events[-1].cause == ("revoked" if history.has_times else "")
 
 
 def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Client) -> None:
@@ -116,7 +120,7 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
     history = client.history("scheduler")
     assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
     assert history.events[1].message == f"first on {ME} became the leader of scheduler"
-    assert {(each.kind, each.pid, each.time) for each in history.events} == {("election", os.getpid(), None)}
+    assert {(each.kind, each.pid) for each in history.events} == {("election", os.getpid())}
 
 
 def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client) -> None:
@@ -163,9 +167,10 @@ def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
 
     history = client.history()
     told = [(each.kind, each.action, each.message) for each in history.events]
+    ending = "was revoked" if history.has_times else "ended"
     job = next(each.subject for each in history.events if each.kind == "queue")
     for expected in [
-        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease ended"),
+        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease {ending}"),
         ("config", "changed", "ann changed password, workers in /app/"),
         ("config", "changed", "workers in /app/ changed by a direct write, which has no author"),
         ("queue", "failed", f"attempt 1 of job {job} of mail failed on {ME} with KeyError"),
@@ -199,34 +204,23 @@ def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
 
 
-def test_a_range_of_time_includes_who_held_throughout(client: coord.Client) -> None:
-    lease, now = client.lease.grant(600).id, time.time()
-    for number, (name, age) in enumerate([("early", 500), ("long", 400), ("tick", 300), ("late", 100)]):
-        owner = json.dumps({"host": name, "pid": 1, "client": "a", "since": now - age})
-        client.put(key := f"{name}/{lease:x}-{number}", owner, lease=lease)
-        if name == "early":
-            client.delete(key)
-    history = client.history().select(since=now - 250, until=now - 200)
-    assert [each.name for each in history.tenures()] == ["long", "tick"]
-    assert {each.name for each in client.history().select(text="TICK").events} == {"tick"}
-
-
-def test_following_does_not_take_an_old_event_for_a_live_one(client: coord.Client) -> None:
+def test_following_gives_an_event_the_same_time_as_a_replay(client: coord.Client) -> None:
     named_lease(client)
+    parts = client.follow_history("invoices")
+    next(parts)
     with client.lock("invoices"):
-        before = client.history("invoices")
-    parts = client.follow_history("invoices", after=before.revision)
-    (old,) = collect(parts, "released")
-    assert old.time is None
+        pass
+    assert tuple(collect(parts, "released")) == client.history("invoices").events
 
-    def is_seen_live() -> bool:
-        next(parts)
-        with client.lock("invoices"):
-            held = time.time()
-        released = collect(parts, "released")[-1]
-        return released.time is not None and held <= released.time <= time.time()
 
-    until(is_seen_live, "an exact time")
+def test_a_range_of_time_needs_the_times_of_the_server(client: coord.Client) -> None:
+    join(client, "invoices")
+    history = client.history(back_to=0)
+    if history.has_times:
+        assert actions(history.select(since=time.time() + 60)) == ["requested", "acquired"]  # it still holds the lock
+    else:
+        with pytest.raises(UsageError, match="does not record"):
+            history.select(since=0)
 
 
 def test_asyncio(server: ServerProcess, prefix: bytes) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import socket
 import threading
 from contextlib import ExitStack
@@ -64,8 +65,19 @@ def test_the_command_prints_sentences_or_json(client: coord.Client, environment:
     with client.lock("invoices\x1b") as guard, client.election("scheduler").lead("first"):
         until(client.processes, "the process key")
         assert f"first on {socket.gethostname()} (pid {os.getpid()})" in run(environment, "locks")[-1]
-    start, *lines = run(environment, "history", "--since", "1h", "--grep", "invoices")
+    start, *lines = run(environment, "history", "--grep", "invoices")
     assert start.startswith("The history begins at revision")
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
     document = json.loads(run(environment, "history", "scheduler", "-w", "json")[-1])
     assert [each["action"] for each in document["events"]] == ["requested", "acquired", "released"]
+
+
+def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: dict[str, str]) -> None:
+    with actors.coord("history", "invoices", "--follow", environment=environment) as command:
+        command.wait_for("No events.", 60)
+        with client.lock("invoices"):
+            pass
+        command.wait_for("released", 60)
+    dated = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \S+"
+    expected = rf"{dated}  .* released invoices$" if client.history().has_times else rf" - .* \[arrived {dated}\]$"
+    assert re.search(expected, command.text.splitlines()[-1])

@@ -98,6 +98,7 @@ class MaintenanceApi:
 
         def read() -> TimesResponse:
             response = self._state.times.read(request.first_revision, request.last_revision)
+            response.MergeFromString(self._state.header_field())
             response.enabled = bool(response.revisions) or self._replica.records_times
             self._replica.scheduler.charge(len(response.revisions) // 8)
             return response

@@ -3,22 +3,24 @@
 import asyncio
 import html
 import os
+import random
 import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import datetime
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 import coord
 from coord.console import timeline, times
-from coord.console.times import Bounds
 from coord.types import Access, HistoryEvent, Tenure
 from tests.e2e.console.support import add_dead_job, contend
 from tests.e2e.console.test_details import follow, section
 from tests.e2e.console.test_http import hidden_fields, loaded, mounted
+from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -65,12 +67,18 @@ def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
     hold_in_turn(store, "invoices")
     with mounted(store) as browser:
         page = loaded(browser, "lock?name=invoices")
-        assert re.findall(r'<span title="([^"]*)"', section(page, "Timeline")) == ["web-1 (pid 401)", "web-2 (pid 400)"]
+        assert re.findall(
+            r'<span title="([^"]*)"', page.partition('class="timeline"')[2].partition("</section>")[0]
+        ) == ["web-1 (pid 401)", "web-2 (pid 400)"]
         current, previous = rows(page, "Holders and waiters")
         assert re.match(r"web-2 .* still holding", current)
         assert previous.startswith("web-1")
         assert "begins at revision" in page
-        assert not rows(loaded(browser, "lock?name=invoices&until=1h"), "Holders and waiters")
+        earlier = loaded(browser, "lock?name=invoices&until=1h")
+        if store.history().has_times:
+            assert not rows(earlier, "Holders and waiters")
+        else:
+            assert ("Timeline by revision" in page, "does not record" in earlier) == (True, True)
 
 
 def test_a_change_of_leader_links_to_the_events_around_it(store):
@@ -96,10 +104,11 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
     store.config("/app/", author="ann").update_stored({"level": "debug"})
     add_dead_job(store, "mail", "dear ana", "mailbox full")
     with mounted(store) as browser:
-        assert names("") == names("since=1h") == {"invoices", "/app/", "mail"}
+        assert names("") == {"invoices", "/app/", "mail"}
         assert names("q=web-2") == names("q=(pid 401") == names("name=invoices") == {"invoices"}
         assert names("group=changes") == {"/app/"}
-        assert not names("until=2001-01-01 03:12")
+        if store.history().has_times:
+            assert (names("since=1h"), names("until=2001-01-01 03:12")) == (names(""), set())
         assert "is not a time" in loaded(browser, "history?since=yesterday")
         assert "dear ana" in follow(browser, loaded(browser, "history"), "Show job")
 
@@ -121,10 +130,9 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
         assert "Reload the page" in browser.get("lock?name=slow", headers=REFRESH).text
         assert not replays
         browser.get("lock?name=slow")
-        until(lambda: None in replays, "the history of everything is replayed too, for closer bounds")
         loaded(browser, "history")
         hold_in_turn(store, "slow")
-        paths = ("lock?name=slow", "history?since=1h")
+        paths = ("lock?name=slow", "history?q=slow")
         until(lambda: all("(pid 400)" in browser.get(each, headers=REFRESH).text for each in paths), "it is followed")
         for path in paths:
             loaded(browser, path)
@@ -183,22 +191,31 @@ def test_an_outage_does_not_restore_revoked_access(fresh_server):
             assert "hidden-host" not in ana.get("history").text
 
 
-def test_a_timeline_separates_what_is_certain_from_what_is_possible():
-    def event(revision: int, earliest: float, latest: float) -> HistoryEvent:
-        return HistoryEvent(revision, "lock", "a", "", "", earliest=earliest, latest=latest)
+def test_an_earlier_time_extends_the_replay(monkeypatch):
+    monkeypatch.setattr("coord._client.history.replay.REVISIONS_FOR_ALL", 1)
+    with ServerProcess("bundled") as server, coord.connect(server.start().endpoint) as store:
+        hold_in_turn(store, "invoices")
+        store.put("later", "")
+        with mounted(store) as browser:
+            assert "web-1" not in loaded(browser, "history")
+            assert "web-1" in loaded(browser, "history?since=1h")
 
-    tenure = Tenure("lock", "a", "web-1", 1, event(1, 1000, 1000), event(2, 1020, 1030))
-    drawn = timeline.lay_out([timeline.Stay(tenure, "ended", Bounds(1080, 1100))], Bounds())
-    assert drawn is not None
-    assert {(bar.period.role, bar.certain): (bar.x, bar.x + bar.width) for bar in drawn.lanes["web-1"]} == {
-        ("waiting", True): (0, 20),
-        ("waiting", False): (0, 30),
-        ("holding", False): (20, 100),
-        ("holding", True): (30, 80),
-    }
-    assert drawn.ticks[0] == (5, time.strftime("%H:%M:%S", time.localtime(1005)))
-    assert times.elapsed(Bounds(1020, 1030), Bounds(1080, 1100)) == "50 s to 80 s"
-    assert times.elapsed(Bounds(1020, 1030), Bounds(1080)) == "at least 50 s"
+
+@pytest.mark.parametrize(
+    ("steps", "over_time"), [((0, 0, 0, 0.1, 1, 3600), True), ((0, 5, -3), False), ((0, 5, None), False)]
+)
+def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_time: bool):
+    for seed in range(20):
+        choose, now, events = random.Random(seed).choice, 1e9, list[HistoryEvent]()
+        for revision in range(timeline.MAX_TENURES + 10):
+            now += (step := choose(steps)) or 0
+            events.append(HistoryEvent(revision, "lock", "a", "", "", time=now, clock="" if step is None else "server"))
+        tenures = [Tenure("lock", "a", f"{a.revision:03}", 1, a, a, b) for a, b in pairwise(events)]
+        drawn = timeline.lay_out(tenures[::-1], None, None)
+        assert drawn is not None
+        assert (drawn.over_time, len(drawn.lanes)) == (over_time, timeline.MAX_TENURES)
+        bars = [bar for (bar,) in drawn.lanes.values()]
+        assert all(0 <= a.x <= round(a.x + a.width, 2) <= b.x <= 100 for a, b in pairwise(bars))
 
 
 def test_a_time_of_day_is_its_latest_occurrence():

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import subprocess
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 import coord
+from coord.errors import RequestError
 from tests.support.servers import ROOT, ServerFailed, ServerProcess
-from tests.support.waiting import sooner_or_later
+from tests.support.waiting import in_thread, sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-PREVIOUS_RELEASE = "f20c5a60"  # 1.0.0rc1
+PREVIOUS_RELEASE = "ec6ae190"  # 1.0.0rc2
 
 
 def extract(commit: str, directory: Path) -> None:
@@ -48,21 +51,53 @@ def restart(member: ServerProcess, source: Path) -> None:
     member.start()
 
 
+def write_until(stop: threading.Event, client: coord.Client) -> dict[bytes, int]:
+    """Return the revision of each key whose write was acknowledged."""
+    written: dict[bytes, int] = {}
+    keys = (b"load/%d" % number for number in count())
+    while not stop.wait(0.005):
+        with suppress(RequestError):
+            key = next(keys)
+            written[key] = client.put(key, "").header.revision
+    return written
+
+
 @pytest.mark.slow
-def test_a_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path) -> None:
+def test_a_cluster_is_upgraded_one_member_at_a_time_under_load(tmp_path: Path) -> None:
+    def latest_time() -> float | None:
+        with client.lock("probe"):
+            return client.history("probe").events[-1].server_time
+
     extract(PREVIOUS_RELEASE, tmp_path)
-    with cluster_of(*[tmp_path] * 3) as members, coord.connect(members[0].endpoint, timeout=30) as client:
+    stop = threading.Event()
+    with (
+        cluster_of(*[tmp_path] * 3) as members,
+        coord.connect([each.endpoint for each in members], timeout=30) as client,
+    ):
         for member in members:
             member.wait_ready()
         client.auth.add_role("reader")
         cluster_id = client.put("key", "old").header.cluster_id
-        # The second member is downgraded once, which works because nothing new is stored yet.
-        for step, (number, source) in enumerate([(0, ROOT), (1, ROOT), (1, tmp_path), (1, ROOT), (2, ROOT)]):
-            restart(members[number], source)
-            sooner_or_later(partial(client.put, f"steps/{step}", "done"))
-        found = client.range("", prefix=True)
-        assert (found.header.cluster_id, len(found.items), found.items[0].value) == (cluster_id, 6, b"old")
-        assert "reader" in client.auth.roles()
+        load = in_thread(partial(write_until, stop, client))
+        try:
+            # The second member is downgraded once, which works because nothing new is stored yet.
+            for number, source in [(0, ROOT), (1, ROOT), (1, tmp_path), (1, ROOT), (2, ROOT)]:
+                assert latest_time() is None
+                restart(members[number], source)
+                sooner_or_later(partial(client.put, "step", "done"))
+            until(latest_time, "a revision with a time")
+        finally:
+            stop.set()
+        written, found = load(), client.range("load/", prefix=True)
+        assert len(written) > 50
+        assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
+        assert (found.header.cluster_id, "reader" in client.auth.roles()) == (cluster_id, True)
+        histories = set()
+        for member in members:
+            with coord.connect(member.endpoint, timeout=30) as direct:
+                histories.add(direct.history("probe").events)
+        (events,) = histories
+        assert (events[0].clock, events[-1].clock) == ("client", "server")
 
 
 def test_the_previous_release_refuses_a_newer_data_directory(tmp_path: Path) -> None:

@@ -25,6 +25,8 @@ from coord.server.runtime.pending import Pending
 from coord.server.runtime.steps import STEP, Steps
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
 from coord.server.state.machine import StateMachine
+from coord.server.state.times import RevisionTimes
+from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.storage.wal.format import Metadata
 from coord.server.storage.wal.recovery import Recovered
 
@@ -39,6 +41,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
+        self.revision, self.times = 1, RevisionTimes(MemoryBackend())
 
     def _long(self) -> Steps[bytes]:
         yield from [STEP] * 5

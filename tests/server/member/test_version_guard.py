@@ -13,6 +13,7 @@ from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
 from coord.server.member import version_guard
 from coord.server.member.commands import KIND_VERSIONS
+from coord.server.member.stamps import Stamper
 from coord.server.peers.protocol import Introduction
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
 from coord.server.state.members import FOUNDING
@@ -39,6 +40,7 @@ def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: 
         member.replica.seal()
         assert isinstance(member.backend, LmdbBackend)
         member.backend.flush()
+        monkeypatch.setattr(Stamper, "enabled", False)
         await member.start()
         replica, senders = member.replica, member.network.senders
         await replica.propose_change(added(LEARNER))

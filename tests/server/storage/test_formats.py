@@ -70,7 +70,7 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     assert backend.applied == (6, 3)
     number = int(fixture.name.removeprefix("format-").partition(".")[0])
     assert backend.format == number
-    missing = {bucket for bucket, since in {Bucket.V2: 2, Bucket.CLUSTER: 3}.items() if number < since}
+    missing = {bucket for bucket, since in {Bucket.V2: 2, Bucket.CLUSTER: 3, Bucket.TIMES: 4}.items() if number < since}
     assert not any(list(backend.scan(bucket)) for bucket in missing)
     for bucket in set(Bucket) - missing:
         name = bucket.value.encode()

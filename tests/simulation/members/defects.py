@@ -12,6 +12,7 @@ from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.runtime.steps import finish
 from coord.server.state.machine import StateMachine
+from coord.server.state.times import RevisionTimes
 from tests.simulation.members.machine import EPOCH
 
 
@@ -60,5 +61,6 @@ DEFECTS: Final = {
     "acknowledgement-before-sync": Defect(
         WalWriter, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),
+    "times-not-transferred": Defect(RevisionTimes, "adopt", lambda *_: None, "has different times"),
     "unknown-leader-ignored": Defect(RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain"),
 }

@@ -15,6 +15,7 @@ from coord.server.member import commands
 from coord.server.raft.consensus import NORMAL, Entry
 from tests.e2e.support.registers import Call, is_linearizable
 from tests.simulation.members.loop import World, require
+from tests.simulation.members.times import Times
 
 
 class Event(NamedTuple):
@@ -63,6 +64,7 @@ class History:
     """
 
     def __init__(self, world: World) -> None:
+        self.times = Times()
         self.revisions: dict[int, list[Event]] = {}
         self.base = self.newest = 1
         self.clusters: dict[str, int] = {}

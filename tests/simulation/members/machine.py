@@ -26,6 +26,7 @@ from tests.simulation.members.channel import SimulatedDialer
 from tests.simulation.members.disk import Disk, Worker
 from tests.simulation.members.history import History
 from tests.simulation.members.network import Network, NetworkLoop
+from tests.simulation.members.times import clock_error
 
 CLIENT_PORT: Final = 2379
 PEER_PORT: Final = 2380
@@ -131,7 +132,7 @@ class Machine:
         utilization = self._world.random.random()
         environment = Environment(
             monotonic=loop.time,
-            wall_time=lambda: EPOCH + loop.time(),
+            wall_time=lambda: EPOCH + loop.time() + clock_error(self.host, loop.time()),
             cpu_time=lambda: loop.time() * utilization,
             random=Random(self._world.random.random()),
             worker=partial(Worker, self.disk),
@@ -165,4 +166,5 @@ class Machine:
             self._history.saw_cluster(self.host, opened.identity.cluster_id, serves=self._server.started)
         if (member := self.member) is not None:
             self._history.saw_commit(member.replica.commit)
+            self._history.times.check(member.state)
             budgets.check_turn(member, loop.work)

@@ -77,6 +77,7 @@ class Simulation:
                 for machine in self.machines:
                     machine.kill()
         self.history.check()
+        self.clients.counts["dated revisions"] += self.history.times.dated
 
     @contextlib.contextmanager
     def _taps(self) -> Iterator[None]:

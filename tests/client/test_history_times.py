@@ -1,0 +1,66 @@
+"""Ranges of time in the history, on a server whose clock the test sets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+import coord
+from coord.server.member import stamps
+from coord.server.state import times
+from coord.types import EventHistory
+
+
+@dataclass
+class Clock:
+    now: float = 0.0  # the server takes this for an unknown time
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr("coord.server.boot.Stamper", lambda _, check: stamps.Stamper(lambda: clock.now, check))
+    monkeypatch.setattr(times, "ROWS_PER_RESPONSE", 3)
+    return clock
+
+
+@pytest.fixture
+def client(clock: Clock) -> Iterator[coord.Client]:
+    with coord.connect("memory://") as client:
+        yield client
+
+
+def hold(client: coord.Client, clock: Clock, name: str, start: float, end: float) -> None:
+    clock.now = start
+    with client.lock(name):
+        clock.now = end
+
+
+def names(history: EventHistory) -> list[str]:
+    return list(dict.fromkeys(each.name for each in history.events))
+
+
+def test_a_range_has_those_who_held_in_it_and_no_other_undated_events(client: coord.Client, clock: Clock) -> None:
+    hold(client, clock, "undated", 0, 0)
+    with client.lock("throughout"):
+        hold(client, clock, "early", 100, 200)
+        hold(client, clock, "long", 300, 600)
+        hold(client, clock, "late", 700, 800)
+        hold(client, clock, "clock stepped back", 900, 450)
+        history = client.history()
+    assert names(history.select(since=400, until=500)) == ["throughout", "long", "clock stepped back"]
+    assert names(history.select(until=50)) == []
+    assert (history.first_time, {each.clock for each in history.select(name="undated").events}) == (100, {"client", ""})
+
+
+def test_a_history_goes_back_to_a_time_but_not_much_further(client: coord.Client, clock: Clock) -> None:
+    for start in range(1000, 1100, 2):
+        hold(client, clock, f"at {start}", start, start + 1)
+    history = client.history(max_revisions=1, back_to=1080)
+    assert history.begins == "limit"
+    assert 1060 < (history.first_time or 0) < 1080
+    assert [each.time for each in history.events if each.action == "released"][-10:] == list(range(1081, 1100, 2))
+    client.compact(history.first_revision)
+    assert client.history(max_revisions=1, back_to=5).begins == "compaction"

@@ -1,0 +1,95 @@
+"""The times of revisions, from the leader's stamp to the table that a client reads."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from coord._client.history.times import Times
+from coord._wire import rpc_pb2 as pb
+from coord.server.member import commands
+from coord.server.member.applier import EntryApplier
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.member.stamps import Stamper
+from coord.server.raft.consensus import NORMAL, Entry
+from coord.server.runtime.steps import finish
+from coord.server.state.machine import StateMachine
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
+
+
+class Leader:
+    """Stamps and applies entries. Revision 2 is the first that it writes."""
+
+    def __init__(self, *, upgraded: bool = True) -> None:
+        self.now, self.term, self.upgraded, self.backend = 1000.0, 1, upgraded, MemoryBackend()
+        self.restart()
+
+    def restart(self) -> None:
+        self.term += 1
+        self.state = StateMachine(self.backend, cluster_id=1, member_id=1, term=int, now=float)
+        self.state.restore()
+        self._stamper = Stamper(lambda: self.now, lambda _: self.upgraded)
+        self._applier = EntryApplier(self.state, cast(RaftDriver, None), ())
+        self._applier.begin(Entry(self.term, 1, NORMAL, b""))
+
+    def do(self, only_in_term: int = 0, **body: Any) -> None:
+        data = commands.encode(1, 1, body, only_in_term=only_in_term) + self._stamper.stamp(self.term)
+        outcome = self._applier.begin(Entry(self.term, 1, NORMAL, data))
+        if not isinstance(outcome, tuple):
+            finish(outcome)
+
+    def put_at(self, *times: float) -> None:
+        for now in times:
+            self.now = now
+            self.do(put=pb.PutRequest(key=b"key"))
+
+    def table(self) -> Times:
+        times = Times()
+        times.add(self.state.times.read(1, self.state.revision))
+        return times
+
+    def times(self) -> list[float | None]:
+        return list(map(self.table().of, range(2, self.state.revision + 1)))
+
+
+def test_revisions_share_a_stamp_for_a_tenth_of_a_second_unless_the_clock_steps_back() -> None:
+    leader = Leader()
+    leader.put_at(1000, 1000.05, 1000.09, 1000.11, 1000.1, 500)
+    assert leader.times() == [1000, 1000, 1000, 1000.11, 1000.1, 500]
+
+
+def test_revisions_have_no_time_while_the_leader_does_not_know_that_all_are_upgraded() -> None:
+    leader = Leader(upgraded=False)
+    leader.put_at(1)
+    assert not list(leader.backend.scan(Bucket.TIMES))
+    leader.upgraded = True
+    leader.put_at(2)
+    leader.upgraded = False  # a member was added, and has not connected yet
+    leader.put_at(3)
+    leader.restart()
+    leader.put_at(4)
+    assert leader.times() == [None, 2, 3, None]
+
+
+def test_only_the_revision_that_ends_a_lease_has_its_cause() -> None:
+    leader = Leader()
+    for lease, term in ((1, leader.term), (2, 0)):
+        leader.do(lease_grant=pb.LeaseGrantRequest(ID=lease, TTL=10))
+        leader.do(put=pb.PutRequest(key=b"leased", lease=lease))
+        leader.do(leader.term - 1, lease_revoke=pb.LeaseRevokeRequest(ID=lease))  # refused
+        leader.do(term, lease_revoke=pb.LeaseRevokeRequest(ID=lease))
+    leader.put_at(leader.now)
+    leader.do(lease_grant=pb.LeaseGrantRequest(ID=3, TTL=10))
+    leader.do(leader.term, lease_revoke=pb.LeaseRevokeRequest(ID=3))  # it has no keys
+    leader.put_at(leader.now)
+    leader.restart()
+    assert (leader.table().causes, leader.times()) == ({3: "expired", 5: "revoked"}, [1000] * 6)
+
+
+def test_compaction_keeps_only_the_rows_that_are_needed() -> None:
+    leader = Leader()
+    leader.put_at(1, 2, 3, 3, 4)
+    leader.do(compaction=pb.CompactionRequest(revision=5))
+    finish(leader.state.compaction_steps())
+    assert len(list(leader.backend.scan(Bucket.TIMES))) == 2
+    assert leader.times() == [None, None, 3, 3, 4]
