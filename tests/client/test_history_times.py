@@ -61,6 +61,6 @@ def test_a_history_goes_back_to_a_time_but_not_much_further(client: coord.Client
     history = client.history(max_revisions=1, back_to=1080)
     assert history.begins == "limit"
     assert 1060 < (history.first_time or 0) < 1080
-    assert [each.time for each in history.events if each.action == "released"][-10:] == list(range(1081, 1100, 2))
+    assert [each.ended and each.ended.time for each in history.tenures()[-10:]] == list(range(1081, 1100, 2))
     client.compact(history.first_revision)
     assert client.history(max_revisions=1, back_to=5).begins == "compaction"

@@ -425,6 +425,7 @@ class Client(ClientBase, Recipes):
         name: str | bytes | None = None,
         *,
         max_revisions: int | Default | None = DEFAULT,
+        back_to: float | None = None,
         on_progress: Callable[[int, int], object] | None = None,
         timeout: Timeout = HISTORY_SECONDS,
     ) -> EventHistory:
@@ -437,6 +438,8 @@ class Client(ClientBase, Recipes):
                 skipped. None selects everything, and requires permission to read the whole namespace.
             max_revisions: How far to go back: by default 100,000 revisions for one name and 20,000 for everything. None
                 goes back to the last compaction. etcd delays writes during a replay, for longer the older its start is.
+            back_to: A Unix time. If `max_revisions` does not reach it, go back as far as needed. This has no effect
+                on etcd, which records no times. Use `EventHistory.select` to omit the older events.
             on_progress: Called with the number of revisions that have been read, and their total.
             timeout: How long to wait for each step.
 
@@ -455,7 +458,7 @@ class Client(ClientBase, Recipes):
         from coord._client.history.scope import Scope
 
         scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
-        return replay(self._connection, scope, max_revisions, on_progress)
+        return replay(self._connection, scope, max_revisions, back_to, on_progress)
 
     def follow_history(
         self, name: str | bytes | None = None, *, after: int = 0, timeout: Timeout = DEFAULT
@@ -463,8 +466,8 @@ class Client(ClientBase, Recipes):
         """Iterate over the history as it happens. Provisional: this method may change in a minor release.
 
         It yields consecutive parts, several per second and often without events, so the loop can be left at any time.
-        Events that are seen within a second have exact times. The iteration survives outages. If revisions were
-        compacted before they could be read, it reports an event with the action "gap".
+        The iteration survives outages. If revisions were compacted before they could be read, it reports an event with
+        the action "gap".
 
         Args:
             name: As for `history`.
@@ -482,7 +485,7 @@ class Client(ClientBase, Recipes):
 
         check_int(after, "after", minimum=0)
         scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
-        follower = Follower(self._backend, scope, after)
+        follower = Follower(scope, after)
         try:
             yield run_blocking(follower.open())
             while True:

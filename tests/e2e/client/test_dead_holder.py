@@ -78,6 +78,9 @@ client.put("session", "", lease=client.session(500).lease)
         dead.signal(signal.SIGKILL)  # not reaped: a zombie has exited too
         with client.lock("lock", timeout=PATIENCE):
             assert [exists(client, key) for key in ("session", "explicit", "ours")] == [False, True, True]
+            assert [each.cause for each in client.history("lock").events[-3:] if each.action == "lease_ended"] == [
+                "expired"
+            ]
 
 
 def test_a_paused_holder_keeps_its_lock_until_the_ttl_ends(client: coord.Client) -> None:
