@@ -10,7 +10,7 @@ from tests.style.sources import Source, library, report, sample
 KINDS = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, CoordError)}
 MAKERS = {"loss_type": LeaseLost, "error_mapping.error": Compacted}
 """Other functions that build an error from the same arguments."""
-OWN = {"write", "sent"}  # arguments of `coord._wire.error_mapping.error` itself
+OWN = {"write", "sent", "request"}  # arguments of `coord._wire.error_mapping.error` itself
 
 
 def undeclared(source: Source) -> Iterator[str]:
