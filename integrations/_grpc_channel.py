@@ -23,6 +23,7 @@ import grpc
 import grpc.aio
 from grpc import ChannelConnectivity
 
+from coord._core.callables import check_inline, notify
 from coord.errors import ClosedError, NoInstances
 from coord.integrations._retry import DOMAIN
 
@@ -134,6 +135,7 @@ class Channel(_ServiceChannel):
 
     def subscribe(self, callback: Callable[[Any], object], try_to_connect: bool = False) -> None:
         """See `grpc.Channel.subscribe`."""
+        check_inline(callback, ["connectivity"])
         self._subscribers.append(callback)
         threading.Thread(target=self._notify, args=(callback, try_to_connect), daemon=True).start()
 
@@ -150,7 +152,7 @@ class Channel(_ServiceChannel):
             except ClosedError:
                 state = ChannelConnectivity.SHUTDOWN
             if state is not reported:
-                callback(reported := state)
+                notify(callback, reported := state)
             time.sleep(POLL_SECONDS)
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 from uuid import UUID
 
 from coord import aio
-from coord._core.callables import is_async
+from coord._core.callables import async_completed, check_arguments, is_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
 
@@ -122,7 +122,11 @@ class Coord:
         background task must not acquire the lock of its request, and a long one should release it first.
 
         If the lock is known to be lost before the response starts, the request fails. A later loss is logged.
+
+        Raises:
+            UsageError: If an argument is invalid.
         """
+        aio.lock(name, ttl=ttl, timeout=timeout)  # validates the arguments now, instead of in every request
         self._has_locks = True
 
         async def dependency(connection: HTTPConnection) -> aio.Guard:
@@ -173,7 +177,7 @@ class Coord:
     def every(self, every: float | timedelta | str, *, name: str | None = None, **options: Any) -> Callable[[F], F]:
         """Decorator: run the function periodically, each time in one process of the cluster.
 
-        A function without ``async`` runs in a thread.
+        A function without ``async`` runs in a thread. If it returns an awaitable, that is awaited on the event loop.
 
         Args:
             every: The period, like ``"5m"``, or a cron expression.
@@ -187,6 +191,7 @@ class Coord:
         def decorate(function: F) -> F:
             job = aio.every(every, name=self._name(function, name), **options)
             work = function if is_async(function) else _in_thread(function)
+            check_arguments(function, [], [options["guard"]] if options.get("guard") else [])
             self._jobs[job.name] = job(cast(Any, work)).start
             return function
 
@@ -201,7 +206,7 @@ class Coord:
             UsageError: If it is not a coroutine function, or its name is missing or already in use.
         """
         name, call = self._name(function, None), cast(Any, function)
-        if not is_async(call):
+        if not is_async(call, []):
             raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
 
         async def work(leader: aio.Leadership) -> object:
@@ -243,8 +248,7 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(function)  # `coord.every` inspects the signature for the guard parameter
     async def call(**guard: object) -> object:
-        return await async_in_thread(
-            lambda: function(**guard)
-        )  # shielded from cancellation, so that runs never overlap
+        result = await async_in_thread(lambda: function(**guard))  # not cancellable, so that runs never overlap
+        return await async_completed(function, result)
 
     return call

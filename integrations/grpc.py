@@ -10,6 +10,7 @@ import grpc
 
 import coord
 from coord import aio
+from coord._core.callables import call, check_inline
 from coord.integrations._grpc_channel import AsyncChannel, Channel, Options
 
 FENCE: Final = "coord-fence"
@@ -59,10 +60,14 @@ def add_health(server: Any, ready: Callable[[], bool] = lambda: True) -> None:
 
     Args:
         server: A `grpc` or `grpc.aio` server that has not been started yet.
-        ready: Returns False while the server should not receive calls.
+        ready: A plain function that returns False while the server should not receive calls.
+
+    Raises:
+        UsageError: If `ready` is a coroutine function, or needs arguments.
     """
+    check_inline(ready, [])
     # The messages {status: SERVING} and {status: NOT_SERVING}.
-    check = grpc.unary_unary_rpc_method_handler(lambda *_: b"\x08\x01" if ready() else b"\x08\x02")
+    check = grpc.unary_unary_rpc_method_handler(lambda *_: b"\x08\x01" if call(ready) else b"\x08\x02")
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("grpc.health.v1.Health", {"Check": check})])
 
 

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from coord._core.backend import Backend
+from coord._core.callables import call, check_inline
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import as_text
@@ -201,7 +202,8 @@ class AsyncCounter(Named):
         The function is called again after a conflict, so it must not have side effects. If it raises, the exception
         propagates and the counter is unchanged.
         """
-        new = await self._swap(lambda value: check_int(function(value), "the new value"), timeout)
+        check_inline(function, ["value"])
+        new = await self._swap(lambda value: check_int(call(function, value), "the new value"), timeout)
         assert new is not None
         return new
 

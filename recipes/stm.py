@@ -337,7 +337,7 @@ async def async_stm(
         ...     (await client.get("account/7")).text
         '10'
     """
-    async_check_function(fn)
+    async_check_function(fn, ["txn"])
     check_int(max_attempts, "max_attempts", minimum=1)
     if isinstance(prefetch, (str, bytes)):
         raise UsageError("prefetch must be a list of keys, got a single key")

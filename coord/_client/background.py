@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import math
 import threading
@@ -16,7 +15,7 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, Final, Generic, Literal, TypeVar
 
 from coord._client.backend import BackendBase
@@ -353,7 +352,7 @@ class AsyncBackgroundTasks(_Tasks[AsyncBackgroundTask]):
                 await asyncio.wait([handle._task])
 
 
-def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> TaskFunction:
+def health_listener(monitor: HealthMonitor, callback: Callable[[Health], Awaitable[object]]) -> TaskFunction:
     """Return a task that calls `callback` on each connection state change, in order."""
     events: deque[Health] = deque()
     remove = monitor.listen(lambda: events.append(monitor.health))
@@ -365,9 +364,7 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
                 lambda: events.popleft() if events else None, monitor.listen, until=None
             ):
                 try:
-                    answer = callback(event)
-                    if inspect.isawaitable(answer):
-                        await answer
+                    await callback(event)
                 except BaseException as error:
                     if not ended_itself(error):
                         raise

@@ -30,8 +30,8 @@ from coord._client.tls import Tls
 from coord._client.watch import AsyncWatch, OnCompacted
 from coord._core import fork
 from coord._core.builder import TxnBuilder
-from coord._core.callables import async_check_callback
-from coord._core.coroutines import run_async
+from coord._core.callables import async_check_callback, check_inline
+from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
@@ -490,7 +490,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             ClosedError: If the client was closed.
         """
         async_check_callback(callback, ["health"])
-        notify = partial(async_call_in_subtask, callback)
+        notify = partial(async_as_coroutine(async_call_in_subtask), callback)
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 
     # --- the history
@@ -515,7 +515,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
                 goes back to the last compaction. etcd delays writes during a replay, for longer the older its start is.
             back_to: A Unix time. If `max_revisions` does not reach it, go back as far as needed. This has no effect
                 on etcd, which records no times. Use `EventHistory.select` to omit the older events.
-            on_progress: Called with the number of revisions that have been read, and their total.
+            on_progress: A plain function that is called with the number of revisions read so far, and their total.
             timeout: How long to wait for each step.
 
         Raises:
@@ -532,6 +532,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         from coord._client.history.replay import async_replay
         from coord._client.history.scope import Scope
 
+        if on_progress is not None:
+            check_inline(on_progress, ["read", "total"])
         scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
         return await async_replay(self._connection, scope, max_revisions, back_to, on_progress)
 

@@ -13,6 +13,7 @@ from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
 from coord._client.common_name import common_name
 from coord._client.tls import Tls, read_file
+from coord._core.callables import check_inline
 from coord.errors import UsageError
 
 Password = str | Path | Callable[[], str]
@@ -95,7 +96,9 @@ class Settings:
             raise UsageError("password requires a user")
         if not isinstance(self.user, str | None):
             raise UsageError(f"user must be a str, got {type(self.user).__name__}")
-        if not isinstance(self.password, str | Path | None) and not callable(self.password):
+        if callable(self.password):
+            check_inline(self.password, [])
+        elif not isinstance(self.password, str | Path | None):
             raise UsageError(f"password must be a str, a Path or a function, got {type(self.password).__name__}")
         if not isinstance(self.tls, Tls | None):
             raise UsageError(f"tls must be a coord.Tls(ca=…, cert=…, key=…), got {self.tls!r}")

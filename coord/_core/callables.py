@@ -17,7 +17,8 @@ The generated blocking classes use the counterparts without ``async_``, which ac
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
 from functools import partial
@@ -26,6 +27,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from coord.errors import UsageError
 
+logger = logging.getLogger("coord.background")
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -49,18 +51,20 @@ def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates):
         raise UsageError(f"{function!r} is a generator function; calling it does not run its body")
     if takes is not None:
-        _check_arguments(function, takes)
+        check_arguments(function, takes)
     return any(inspect.iscoroutinefunction(each) for each in candidates)
 
 
-def _check_arguments(function: Callable[..., Any], takes: Sequence[str]) -> None:
+def check_arguments(function: Callable[..., Any], takes: Sequence[str], keywords: Collection[str] = ()) -> None:
+    """Raise `UsageError` unless a function accepts these arguments. A failed background call is only logged."""
     try:
         # A decorator may supply arguments itself, so the signature of the function that it wraps proves nothing.
-        inspect.signature(function, follow_wrapped=False).bind(*takes)
+        inspect.signature(function, follow_wrapped=False).bind(*takes, **dict.fromkeys(keywords))
     except ValueError:
         return  # a builtin without a signature
     except TypeError as error:
-        raise UsageError(f"{function!r} cannot be called as function({', '.join(takes)}): {error}") from None
+        arguments = ", ".join([*takes, *(f"{name}=..." for name in keywords)])
+        raise UsageError(f"{function!r} cannot be called as function({arguments}): {error}") from None
 
 
 def parameters(function: Callable[..., Any]) -> list[str]:
@@ -135,6 +139,22 @@ async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: 
 async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> object:
     """Like `call`, but an awaitable result is awaited first."""
     return await async_completed(function, function(*args, **kwargs))
+
+
+def notify(function: Callable[..., object], /, *args: object) -> None:
+    """Like `call`, for a function that has no caller to report to. Its exception is logged."""
+    try:
+        call(function, *args)
+    except Exception:
+        logger.exception("the callback %r failed", function)
+
+
+async def async_notify(function: Callable[..., object], /, *args: object) -> None:
+    """Like `notify`, but an awaitable result is awaited first."""
+    try:
+        await async_call(function, *args)
+    except Exception:
+        logger.exception("the callback %r failed", function)
 
 
 def completed(function: object, result: R) -> R:

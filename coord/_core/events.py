@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from coord._core.callables import call, check_inline
 from coord._core.clock import now
 
 logger = logging.getLogger("coord.events")
@@ -129,7 +130,11 @@ def add_listener(function: Listener) -> Callable[[], None]:
 
     Returns:
         A function that removes the listener. Idempotent.
+
+    Raises:
+        UsageError: If it is not a plain function of one argument.
     """
+    check_inline(function, ["event"])
     listener = partial(function)  # a unique key, since the same function may be added twice
     listeners.append(listener)
 
@@ -152,7 +157,7 @@ def _call(event: AnyEvent, chosen: tuple[Listener, ...]) -> None:
     for listener in chosen:
         try:
             if listener in listeners:
-                listener(event)
+                call(listener, event)
         except Exception:
             logger.exception("a listener failed with %r", event)
 

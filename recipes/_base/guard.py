@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar
 
 from coord._core import events
 from coord._core.backend import Backend, Session
-from coord._core.callables import call
+from coord._core.callables import async_notify, call, notify
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -444,7 +444,7 @@ class BlockGuard(GuardBase):
     def _handle_loss(self) -> None:
         if self._on_lost is not None:
             # A slow callback must not delay lease renewals.
-            threading.Thread(target=self._on_lost, args=(self,), name="coord-on-lost", daemon=True).start()
+            threading.Thread(target=notify, args=(self._on_lost, self), name="coord-on-lost", daemon=True).start()
 
 
 @contextmanager
@@ -469,7 +469,7 @@ class AsyncBlockGuard(GuardBase):
     _block: asyncio.Task[Any] | None = None  # the task that entered the block
     _earlier_cancellations = 0  # cancellation requests from before the task entered the block
     _cancelled = False  # whether this guard cancelled the task
-    _callback: asyncio.Future[Any] | None = None  # keeps a running `on_lost` coroutine alive
+    _callback: asyncio.Future[Any] | None = None  # keeps a running `on_lost` alive
 
     def __init__(
         self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
@@ -503,9 +503,9 @@ class AsyncBlockGuard(GuardBase):
             logger.debug("%r was lost after its event loop was closed", self.name)
 
     def _handle_loss_on_loop(self) -> None:
-        self._end_block()  # before the callback, which may raise
-        if self._on_lost is not None and not self._released and asyncio.iscoroutine(result := self._on_lost(self)):
-            self._callback = asyncio.ensure_future(result)
+        if self._on_lost is not None and not self._released:
+            self._callback = asyncio.create_task(async_notify(self._on_lost, self))
+        self._end_block()  # last, so that the callback starts before the block unwinds
 
     def _end_block(self) -> None:
         if self._block is None or self._cancelled or is_calling(self._block):

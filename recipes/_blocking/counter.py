@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from coord._core.callables import call, check_inline
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
@@ -102,7 +103,8 @@ class Counter(Named):
         The function is called again after a conflict, so it must not have side effects. If it raises, the exception
         propagates and the counter is unchanged.
         """
-        new = self._swap(lambda value: check_int(function(value), "the new value"), timeout)
+        check_inline(function, ["value"])
+        new = self._swap(lambda value: check_int(call(function, value), "the new value"), timeout)
         assert new is not None
         return new
 

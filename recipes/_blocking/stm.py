@@ -93,7 +93,7 @@ def stm(
         ...     (client.get("account/7")).text
         '10'
     """
-    check_function(fn)
+    check_function(fn, ["txn"])
     check_int(max_attempts, "max_attempts", minimum=1)
     if isinstance(prefetch, (str, bytes)):
         raise UsageError("prefetch must be a list of keys, got a single key")

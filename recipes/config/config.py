@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coord._core.backend import Backend
-from coord._core.callables import async_check_callback
+from coord._core.callables import async_check_callback, call, check_inline
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
 from coord._core.keys import as_text
@@ -503,6 +503,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     def _update_transform(self, changes: Changes) -> Transform:
         """Build the transform for the argument of `update`."""
         if callable(changes):
+            check_inline(changes, ["current"])
             return functools.partial(self._computed, changes)
         values = requested_values(changes, None, self._schema)
         base = None if self._following is None else self._state()
@@ -518,7 +519,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _computed(self, function: Callable[[Any], Any], found: Snapshot) -> Texts:
         current = self._layers.build(self._over_kept(found.texts)).value
-        values = requested_values(function(current), current, self._schema)
+        values = requested_values(call(function, current), current, self._schema)
         return self._validated(apply_changes(found.texts, values, self._schema), values)
 
     def _validated(self, texts: Texts, requested: Mapping[str, Any] | None = None) -> Texts:

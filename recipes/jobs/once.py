@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, Literal, ParamSpec, TypeVar
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, async_check_callback, async_check_function
+from coord._core.callables import async_call, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.keys import as_text, prefix_end
@@ -250,7 +250,7 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
             UsageError: If the function's type (plain or coroutine) does not match the client, or its result cannot be
                 recorded.
         """
-        async_check_callback(function)
+        async_check_function(function)
         try:
             guard = await self._per_call(function)(args, kwargs).begin()
         except AlreadyDone as done:

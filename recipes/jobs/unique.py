@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 
 from coord._core.backend import Backend, WatchTarget
-from coord._core.callables import async_call, async_check_callback, async_check_function
+from coord._core.callables import async_call, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Duration, Timeout, ttl_seconds
 from coord._core.error_groups import TRANSIENT
@@ -170,7 +170,7 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
             UsageError: If the function's type (plain or coroutine) does not match the client.
             RequestError: If a request fails.
         """
-        async_check_callback(function)
+        async_check_function(function)
         try:
             guard = await self._per_call(function)(args, kwargs)._acquire(self._timeout)
         except (AlreadyRunning, AlreadyDone):

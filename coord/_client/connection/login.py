@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from coord._client.settings import Password
+from coord._core.callables import call
 from coord._wire import statuses
-from coord.errors import AuthenticationFailed
+from coord.errors import AuthenticationFailed, UsageError
 
 TOKEN_IDLE_LIMIT: Final = 240.0
 """Seconds after which an unused token is replaced. etcd expires a simple token 300 s after its last use."""
@@ -56,7 +57,9 @@ class Login:
             if isinstance(self.password, Path):
                 present = self.password.read_text().rstrip("\r\n")
             else:
-                present = self.password() if callable(self.password) else self.password or ""
+                present = call(self.password) if callable(self.password) else self.password or ""
+        except UsageError:
+            raise
         except Exception as error:
             text = f"cannot read the password: {error}"
             raise AuthenticationFailed(text, code=statuses.UNAUTHENTICATED, text=text, user=self.user) from error

@@ -9,6 +9,7 @@ from coord._client.connection.connection import AsyncConnection
 from coord._client.history.backlog import AsyncBacklog
 from coord._client.history.result import EventHistory, HistoryStart
 from coord._client.history.scope import Scope
+from coord._core.callables import call
 from coord._core.coroutines import run_async
 from coord._core.durations import timeout_seconds
 from coord._core.model import Default
@@ -57,7 +58,7 @@ async def _async_attempt(
 
     def report(revision: int) -> None:
         if on_progress is not None:
-            on_progress(revision - after, current - after)
+            call(on_progress, revision - after, current - after)
 
     report(after)
     decoding, present = await run_async(scope.restore(after))

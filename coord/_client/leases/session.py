@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from coord._client.leases.renewal import LeaseSession
+from coord._core.callables import call, check_inline
 from coord._core.model import LeaseState
 
 
@@ -62,5 +64,9 @@ class Session:
 
         Returns:
             A function that removes the callback.
+
+        Raises:
+            UsageError: If it is not a plain function without arguments.
         """
-        return self._session.on_lost(callback)
+        check_inline(callback, [])
+        return self._session.on_lost(partial(call, callback))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coord._core.backend import Backend
-from coord._core.callables import check_callback
+from coord._core.callables import call, check_callback, check_inline
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import as_text
@@ -482,6 +482,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def _update_transform(self, changes: Changes) -> Transform:
         """Build the transform for the argument of `update`."""
         if callable(changes):
+            check_inline(changes, ["current"])
             return functools.partial(self._computed, changes)
         values = requested_values(changes, None, self._schema)
         base = None if self._following is None else self._state()
@@ -497,7 +498,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     def _computed(self, function: Callable[[Any], Any], found: Snapshot) -> Texts:
         current = self._layers.build(self._over_kept(found.texts)).value
-        values = requested_values(function(current), current, self._schema)
+        values = requested_values(call(function, current), current, self._schema)
         return self._validated(apply_changes(found.texts, values, self._schema), values)
 
     def _validated(self, texts: Texts, requested: Mapping[str, Any] | None = None) -> Texts:

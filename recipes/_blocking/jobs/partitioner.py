@@ -80,6 +80,8 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # validates the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
+        if on_release is not None:
+            check_callback(on_release, ["shards"])
         self._on_release = on_release
         super().__init__(client, timeout, f"the shards of {name!r}")
 
@@ -98,8 +100,6 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         # This must not refer to `self`: the background task would keep it alive.
         client, label = self._client, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
-        if on_release is not None:
-            check_callback(on_release, ["shards"])
 
         def on_lost(_shard: object) -> None:
             """Wake up `changes`."""
