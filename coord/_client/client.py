@@ -438,7 +438,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             ClosedError: If the client was closed.
         """
         start, end = span(key, prefix=prefix, range_end=range_end)
-        spec = WatchSpec(start, end, from_revision, puts, deletes, previous, progress)
+        spec = WatchSpec(start, end, from_revision, puts, deletes, bool(previous), progress)
         return AsyncWatch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     async def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:

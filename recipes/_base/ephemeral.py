@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 from coord._core import fork
 from coord._core.backend import Declared
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import as_text
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
@@ -70,7 +70,7 @@ class EphemeralBase(Checked, Generic[V]):
         self._client = client
         self._value = value
         self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout
+        self._timeout = timeout if timeout is DEFAULT else timeout_seconds(timeout, None)
         self._generation: int | None = None  # the process that opened it
         self._closed = False
         self._scoped = False  # the key is deleted when this object is garbage-collected

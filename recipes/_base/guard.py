@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar
 
 from coord._core import events
 from coord._core.backend import Backend, Session
-from coord._core.callables import async_notify, call, notify
+from coord._core.callables import async_notify, call, check_inline, notify
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -551,6 +551,7 @@ class AsyncGuard(AsyncBlockGuard):
             NotOwner: If the guard had been released. The function was not called.
             UsageError: If the function is a coroutine function, or returns an awaitable or a generator.
         """
+        check_inline(function)
         self.check()
         return await async_in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coord._system import files
+from coord.errors import UsageError
 from coord.recipes._base.records import PARSE_ERRORS
 
 FORMAT: Final = 1
@@ -26,10 +27,15 @@ class StateFile:
         path: Path of the file. Its directory must exist.
         of: A JSON description of the view. A file that was written for another view is ignored.
         logger: Receives warnings about the file.
+
+    Raises:
+        UsageError: If the path is a directory, or its directory does not exist.
     """
 
     def __init__(self, path: str | os.PathLike[str], of: Any, logger: logging.Logger) -> None:
         self.path = Path(path)
+        if not os.path.isdir(self.path.parent) or os.path.isdir(self.path):
+            raise UsageError(f"cache_file must be a file in an existing directory, got {str(path)!r}")
         self._of = of
         self._logger = logger
         self._saved: object = None

@@ -113,6 +113,7 @@ def new_instance(service: str, address: str, *, layout: Layout = "coord", **opti
     Raises:
         UsageError: If a field is invalid.
     """
+    service_prefix(check_text(service, "service"), layout)  # validates the layout
     if options.get("id") is None:
         options["id"] = FOREIGN_LAYOUTS[layout].new_id(address) if layout in FOREIGN_LAYOUTS else secrets.token_hex(8)
     return check_instance(Instance(service, address=address, layout=layout, **options))

@@ -96,6 +96,14 @@ def detects_port(given: str | None) -> bool:
     return "//" not in given and _host_and_port(given)[1] is None
 
 
+def check_advertised(given: str | None) -> None:
+    """Raise `UsageError` if the address in the argument or in the environment is malformed."""
+    try:
+        detects_port(given)
+    except (TypeError, ValueError, AttributeError) as error:
+        raise UsageError(f"the address {_advertised(given)!r} is not HOST, HOST:PORT, :PORT or a URL") from error
+
+
 def _advertised(given: str | None) -> str:
     return given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
 

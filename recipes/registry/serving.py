@@ -29,12 +29,12 @@ from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
-from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
     AddressLock,
     GunicornMaster,
     async_before_worker_exit,
     async_served_address,
+    check_advertised,
     detects_port,
     id_of_address,
     reachable_address,
@@ -109,7 +109,9 @@ class AsyncServing(Checked):
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> None:
-        new_instance(service, address or "unknown")  # validate the arguments early
+        check_advertised(address)
+        # The registration is created in the background, where an invalid option would only be logged.
+        AsyncRegistration(client, service, "127.0.0.1:1", **options)._warning.detach()
         self._client = client
         self._service = service
         self._address = address

@@ -20,11 +20,11 @@ from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._blocking.registry.register import Registration
-from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
     AddressLock,
     GunicornMaster,
     before_worker_exit,
+    check_advertised,
     detects_port,
     id_of_address,
     reachable_address,
@@ -93,7 +93,9 @@ class Serving(Checked):
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> None:
-        new_instance(service, address or "unknown")  # validate the arguments early
+        check_advertised(address)
+        # The registration is created in the background, where an invalid option would only be logged.
+        Registration(client, service, "127.0.0.1:1", **options)._warning.detach()
         self._client = client
         self._service = service
         self._address = address

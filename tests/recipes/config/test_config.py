@@ -156,7 +156,8 @@ def test_opening_fails_without_server_and_last_good_state(
 
 
 def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: Path, caplog: Any) -> None:
-    with config(client, cache_file=tmp_path / "missing" / "app.json") as opened:
+    with config(client, cache_file=tmp_path / "app.json") as opened:
+        tmp_path.rmdir()
         following: Any = opened._following
         opened._save_state(following)
         opened._save_state(following)
