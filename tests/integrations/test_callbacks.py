@@ -1,0 +1,402 @@
+"""Every parameter that takes a function, with every kind of callable: the rule of docs/reference/callbacks.md.
+
+The body of each callable raises `Ran`. If that reaches the caller or the log, the body ran and its outcome counted.
+The test is here because it needs the frameworks of the integrations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import inspect
+import logging
+import pkgutil
+import re
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent import futures
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, is_typeddict
+
+import grpc
+import pytest
+
+import coord
+import coord.integrations
+from coord._core.coroutines import run_blocking
+from coord.errors import ClosedError, LeaseLost, UsageError
+from coord.integrations.fastapi import Coord
+from coord.integrations.grpc import add_health, channel
+from coord.testing import FaultyServer
+from tests.support.waiting import PATIENCE
+
+BODY, CALLBACK, INLINE = "body", "callback", "inline"
+RUNS, REFUSED, FAILS = "runs", "is refused when it is passed", "fails when it is called"
+
+
+# --- the kinds of callables
+
+
+class Ran(Exception):
+    pass
+
+
+def function(*_: object) -> NoReturn:
+    raise Ran
+
+
+async def coroutine_function(*_: object) -> None:
+    await asyncio.sleep(0)
+    raise Ran
+
+
+def generator_function(*_: object) -> Iterator[None]:
+    yield
+    raise Ran
+
+
+class Object:
+    def __call__(self, *_: object) -> None:
+        function()
+
+
+class AsyncObject:
+    async def __call__(self, *_: object) -> None:
+        await coroutine_function()
+
+
+class Failing(asyncio.Future[None]):
+    """A future that fails once it is awaited, so that the test notices if it is not."""
+
+    def __await__(self) -> Any:
+        self.get_loop().call_soon(self.set_exception, Ran())
+        return super().__await__()
+
+
+def callables(loop: asyncio.AbstractEventLoop) -> dict[str, tuple[Any, str, str, str]]:
+    """Return each callable with its outcome as a plain function, as an asyncio body, and as an asyncio callback."""
+    return {
+        "function": (function, RUNS, REFUSED, RUNS),
+        "partial": (partial(function, 1), RUNS, REFUSED, RUNS),
+        "object": (Object(), RUNS, REFUSED, RUNS),
+        "coroutine function": (coroutine_function, REFUSED, RUNS, RUNS),
+        "partial of a coroutine function": (partial(coroutine_function, 1), REFUSED, RUNS, RUNS),
+        "asynchronous object": (AsyncObject(), REFUSED, RUNS, RUNS),
+        "generator function": (generator_function, REFUSED, REFUSED, REFUSED),
+        "lambda with a coroutine": (lambda *_: coroutine_function(), FAILS, REFUSED, RUNS),
+        "lambda with a future": (lambda *_: Failing(loop=loop), FAILS, REFUSED, RUNS),
+        "lambda with an executor's future": (lambda *_: futures.Future(), FAILS, REFUSED, FAILS),
+        "not callable": (object(), REFUSED, REFUSED, REFUSED),
+    }
+
+
+# --- how each parameter is used
+
+
+class Stage(logging.Handler):
+    """A client of either kind, and the errors that were logged. With a blocking client, no method suspends."""
+
+    def __init__(self, url: str, aio: bool) -> None:
+        super().__init__()
+        self.url, self.aio, self.namespace = url, aio, secrets.token_hex(8)
+        self.errors: list[BaseException] = []
+        self.stack = AsyncExitStack()
+        self.client: Any = None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.exc_info and record.exc_info[1] is not None:
+            self.errors.append(record.exc_info[1])
+
+    async def connect(self, **options: Any) -> Any:
+        return await self.enter((coord.aio if self.aio else coord).connect(self.url, namespace=self.namespace, **options))
+
+    async def enter(self, block: Any) -> Any:
+        return await self.stack.enter_async_context(block) if self.aio else self.stack.enter_context(block)
+
+    async def do(self, result: Any) -> Any:
+        return await result if self.aio else result
+
+    async def wait_for_error(self) -> None:
+        deadline = time.monotonic() + PATIENCE / 4
+        while not self.errors and time.monotonic() < deadline:
+            await self.do(asyncio.sleep(0.002) if self.aio else threading.Event().wait(0.002))
+
+    async def outcome(self, use: Use, given: Any) -> str:
+        """Pass the callable, make coord call it, and report what happened."""
+        raised = None
+        logging.getLogger().addHandler(self)
+        try:
+            async with self.stack:
+                self.client = await self.connect()
+                await use(self, given)
+                await self.wait_for_error()
+        except Exception as error:
+            raised = error
+        finally:
+            logging.getLogger().removeHandler(self)
+        first = raised or next(iter(self.errors), None)
+        if isinstance(first, Ran) or isinstance(first and first.__cause__, Ran):
+            return RUNS
+        if isinstance(first, UsageError) and " returned " in str(first):
+            return FAILS
+        return REFUSED if isinstance(raised, UsageError) else f"ends with {first!r}"
+
+
+Use = Callable[[Stage, Any], Awaitable[object]]
+
+
+def on_lost(acquire: Callable[[Any, Any], Any]) -> Use:
+    async def use(stage: Stage, given: Any) -> None:
+        await lose(stage, await stage.do(acquire(stage.client, given)))
+
+    return use
+
+
+async def lose(stage: Stage, guard: Any) -> None:
+    await stage.do(stage.client.delete(guard.key))
+    with suppress(LeaseLost):
+        await stage.do(guard.put("key"))
+
+
+async def adopt(stage: Stage, given: Any) -> None:
+    held = await stage.do(stage.client.lock("x").acquire())
+    token = await stage.do(held.detach(ttl=60))
+    await lose(stage, await stage.do(stage.client.adopt(token, on_lost=given).acquire()))
+
+
+async def lose_job(stage: Stage, given: Any) -> None:
+    await lose(stage, await take(stage, on_lost=given))
+
+
+async def take(stage: Stage, **options: Any) -> Any:
+    queue = stage.client.queue("x", **options)
+    await stage.do(queue.put(1))
+    return await stage.do(queue.take())
+
+
+async def backoff(stage: Stage, given: Any) -> None:
+    await stage.do((await take(stage, backoff=given)).nack())
+
+
+async def consume(stage: Stage, given: Any) -> None:
+    stage.client.queue("x").consume(given).start()
+    await stage.do(stage.client.queue("x").put(1))
+
+
+async def to_thread(stage: Stage, given: Any) -> None:
+    await stage.do((await stage.enter(stage.client.lock("x"))).to_thread(given))
+
+
+async def on_change(stage: Stage, given: Any) -> None:
+    config = await stage.enter(stage.client.config("x", on_change=given, report=False))
+    await stage.do(config.update({"a": 1}))
+
+
+async def on_release(stage: Stage, given: Any) -> None:
+    await stage.do((await stage.enter(stage.client.partitioner("x", 1, on_release=given))).close())
+
+
+async def serve(stage: Stage, given: Any) -> None:
+    stage.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    await stage.enter(stage.client.serving(stage.namespace, "127.0.0.1:1", drain=0, check=given))
+
+
+async def run_every(stage: Stage, given: Any) -> None:
+    """`run` never returns, so the first failure of the job ends it."""
+
+    class Stop(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if record.exc_info and record.exc_info[1] is not None:
+                raise record.exc_info[1]
+
+    logging.getLogger("coord").addHandler(stop := Stop())
+    stage.stack.callback(logging.getLogger("coord").removeHandler, stop)
+    await stage.do(stage.client.every(0.01, name="x").run(given))
+
+
+async def add_listener(stage: Stage, given: Any) -> None:
+    stage.client.add_listener(given)
+    await stage.do(stage.client.get("x"))
+
+
+async def listen_to_events(stage: Stage, given: Any) -> None:
+    stage.stack.callback(coord.events.add_listener(given))
+    await stage.do(stage.client.get("x"))
+
+
+async def lose_session(stage: Stage, given: Any) -> None:
+    (await stage.do(stage.client.session())).on_lost(given)
+    await stage.do(stage.client.close())
+
+
+async def password(stage: Stage, given: Any) -> None:
+    await stage.do((await stage.connect(user="ann", password=given)).get("x"))
+
+
+def in_fastapi(decorate: Callable[[Coord, Any], object]) -> Use:
+    async def use(stage: Stage, given: Any) -> None:
+        coordinator = Coord("shop", url=stage.url, namespace=stage.namespace)
+        with suppress(AttributeError):
+            given.__name__ = "job"  # partials and objects need one to name the job
+        decorate(coordinator, given)
+        await stage.enter(coordinator.lifespan())
+
+    return use
+
+
+async def grpc_health(stage: Stage, given: Any) -> None:
+    server = grpc.server(stage.stack.enter_context(futures.ThreadPoolExecutor(1)))
+    add_health(server, given)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    stage.stack.callback(lambda: server.stop(None).wait())
+    with grpc.insecure_channel(f"127.0.0.1:{port}") as direct, pytest.raises(grpc.RpcError):
+        direct.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=PATIENCE)
+
+
+async def grpc_subscribe(stage: Stage, given: Any) -> None:
+    stage.stack.enter_context(pytest.MonkeyPatch.context()).setattr(coord, "discover", stage.client.discover)
+    orders = stage.stack.enter_context(channel("orders"))
+    stage.stack.callback(orders.unsubscribe, given)
+    orders.subscribe(given)
+
+
+def request(call: Callable[[Any, Any], Any]) -> Use:
+    return lambda stage, given: stage.do(call(stage.client, given))
+
+
+def start(call: Callable[[Any, Any], Any]) -> Use:
+    async def use(stage: Stage, given: Any) -> None:
+        call(stage.client, given)
+
+    return use
+
+
+class Row(NamedTuple):
+    kind: str
+    use: Use
+    clients: tuple[str, ...] = ("blocking", "asyncio")
+
+
+TABLE = {
+    "Acquirable.__call__(function)": Row(BODY, request(lambda c, f: c.lock("x")(f)())),
+    "Election.leader_only(function)": Row(BODY, request(lambda c, f: c.election("x").leader_only(f)())),
+    "Every.__call__(function)": Row(BODY, request(lambda c, f: c.every("1h", name="x")(f)())),
+    "Every.run(function)": Row(BODY, run_every),
+    "Every.start(function)": Row(BODY, start(lambda c, f: c.every(0.01, name="x").start(f))),
+    "Once.__call__(function)": Row(BODY, request(lambda c, f: c.once("x")(f)())),
+    "Once.run(function)": Row(BODY, request(lambda c, f: c.once("x").run(f))),
+    "Queue.consume(handler)": Row(BODY, consume),
+    "Unique.__call__(function)": Row(BODY, request(lambda c, f: c.unique("x")(f)())),
+    "Unique.run(function)": Row(BODY, request(lambda c, f: c.unique("x").run(f))),
+    "stm(fn)": Row(BODY, request(lambda c, f: c.stm(f))),
+    "Coord.leader_only(function)": Row(BODY, in_fastapi(Coord.leader_only), ("asyncio",)),
+    "Coord.every(decorated)": Row(CALLBACK, in_fastapi(lambda c, f: c.every(0.01)(f)), ("asyncio",)),
+    "Client.add_listener(callback)": Row(CALLBACK, add_listener),
+    "adopt(on_lost)": Row(CALLBACK, adopt),
+    "barrier(action)": Row(CALLBACK, request(lambda c, f: c.barrier("x", 1, action=f).wait())),
+    "config(on_change)": Row(CALLBACK, on_change),
+    "election(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.election("x", on_lost=f).campaign())),
+    "lock(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.lock("x", on_lost=f).acquire())),
+    "locks(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.locks("x", "y", on_lost=f).acquire())),
+    "once(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.once("x", on_lost=f).begin())),
+    "partitioner(on_release)": Row(CALLBACK, on_release),
+    "queue(on_lost)": Row(CALLBACK, lose_job),
+    "register(check)": Row(CALLBACK, request(lambda c, f: c.register("x", "127.0.0.1:1", check=f).open())),
+    "rlock(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.rlock("x", on_lost=f).acquire())),
+    "rwlock(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.rwlock("x", on_lost=f).read().acquire())),
+    "semaphore(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.semaphore("x", 2, on_lost=f).acquire())),
+    "serving(options)": Row(CALLBACK, serve),
+    "unique(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.unique("x", on_lost=f).begin())),
+    "Channel.subscribe(callback)": Row(INLINE, grpc_subscribe, ("blocking",)),
+    "Client(password)": Row(INLINE, password),
+    "Client.history(on_progress)": Row(INLINE, request(lambda c, f: c.history(on_progress=f))),
+    "Config.update(changes)": Row(INLINE, request(lambda c, f: c.config("x").update(f))),
+    "Counter.update(function)": Row(INLINE, request(lambda c, f: c.counter("x").update(f))),
+    "Guard.to_thread(function)": Row(INLINE, to_thread),
+    "Session.on_lost(callback)": Row(INLINE, lose_session),
+    "add_health(ready)": Row(INLINE, grpc_health, ("blocking",)),
+    "add_listener(function)": Row(INLINE, listen_to_events),
+    "queue(backoff)": Row(INLINE, backoff),
+}
+
+NOT_CALLED_HERE = {
+    "configure(password)": "it is passed on to the client",
+    "Channel.unsubscribe(callback)": "it is only compared",
+    "FenceInterceptor.intercept_unary_unary(continuation)": "gRPC passes it",
+    "http_sd(start_response)": "the WSGI server passes it",
+}
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with FaultyServer() as server:
+        yield server.url
+
+
+@pytest.mark.parametrize(("name", "client"), [(name, each) for name, row in TABLE.items() for each in row.clients])
+def test_a_callable_runs_to_its_end_or_is_an_error(
+    url: str, name: str, client: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coord.recipes.jobs.every.exit_on_sigterm", lambda: None)
+    monkeypatch.setattr("coord.recipes._blocking.jobs.every.exit_on_sigterm", lambda: None)
+    row, aio = TABLE[name], client == "asyncio"
+    column = {INLINE: 0, BODY: 1, CALLBACK: 2}[row.kind] if aio else 0
+    with asyncio.Runner() as runner:
+        run: Any = runner.run if aio else run_blocking
+        for label, (given, *expected) in callables(runner.get_loop()).items():
+            assert run(Stage(url, aio).outcome(row.use, given)) == expected[column], label
+
+
+# --- finding the parameters
+
+
+def takes_function(annotation: object, names: dict[str, Any]) -> bool:
+    """Return whether an annotation contains `Callable`, also through an alias, a type variable or a TypedDict."""
+    parts = [names.get(word, word) for word in re.findall(r"\w+", str(annotation))]
+    parts += [getattr(each, "__bound__", None) for each in parts]
+    parts += [each.__annotations__ for each in parts if is_typeddict(each)]
+    return "Callable" in str(parts)
+
+
+def public_functions() -> Iterator[Any]:
+    """Yield the public functions, and the methods of all classes that are public or that one of them returns."""
+    integrations = pkgutil.iter_modules(coord.integrations.__path__, "coord.integrations.")
+    names = ["coord", "coord.aio", "coord.events", "coord.ops", "coord.testing", "coord.types"]
+    modules = [importlib.import_module(name) for name in (*names, *(each.name for each in integrations))]
+    found: list[Any] = []
+    for module in [each for each in modules if "._" not in each.__name__]:
+        own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
+        found += [getattr(module, name) for name in getattr(module, "__all__", own) if not name.startswith("_")]
+    found += [coord.Client.__init__, coord.aio.Client.__init__, Coord.__init__]  # recipes have factories instead
+    loaded = [module for name, module in sys.modules.copy().items() if re.match(r"coord\.(?!server|cli|console)", name)]
+    classes = {name: value for module in loaded for name, value in vars(module).items() if inspect.isclass(value)}
+    for each in found:
+        more: list[Any] = []
+        if not str(getattr(each, "__module__", "")).startswith("coord"):
+            continue
+        if inspect.isclass(each):
+            members = [value for name, value in inspect.getmembers(each) if name[0] != "_" or name == "__call__"]
+            more = [getattr(value, "fget", value) for value in members]
+        elif inspect.isfunction(each):
+            yield each
+            more = [classes.get(word) for word in re.findall(r"\w+", str(each.__annotations__.get("return")))]
+        found += [value for value in more if callable(value) and value not in found]
+
+
+def test_the_table_has_every_parameter_that_takes_a_function() -> None:
+    found = set()
+    for each in public_functions():
+        name = re.sub(r"Async|async_|RecipeMethods\.|\.__init__", "", each.__qualname__)
+        annotations = dict(each.__annotations__)
+        if decorator := re.match(r"Callable\[\[(.*)\],", str(annotations.pop("return", ""))):
+            annotations["decorated"] = decorator[1]
+        names = inspect.unwrap(each).__globals__
+        found |= {f"{name}({key})" for key, annotation in annotations.items() if takes_function(annotation, names)}
+    assert found == {*TABLE, *NOT_CALLED_HERE}
