@@ -185,6 +185,7 @@ nav:
           - reference/api/events.md
           - reference/api/testing.md
           - reference/api/integrations.md
+      - reference/callbacks.md
       - reference/errors.md
       - reference/troubleshooting.md
       - reference/cli.md

@@ -10,12 +10,12 @@ from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from coord._core.backend import Session
-from coord._core.callables import async_check_callback, async_check_function, parameters
+from coord._core.callables import async_check_callback
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.waiting import async_caller
-from coord.errors import NotOwner, UsageError
+from coord.errors import NotOwner
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import check_unreserved
@@ -152,10 +152,3 @@ async def take_and_prepare(
             raise
 
     return await with_session(queue._backend, options, attempt, queue._rules.name)
-
-
-def async_check_guarded(function: Callable[..., Any], guard: str | None) -> None:
-    """Raise `UsageError` if the function's type does not match the client, or it lacks the guard parameter."""
-    async_check_function(function)
-    if guard is not None and guard not in parameters(function):
-        raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")

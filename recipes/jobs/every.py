@@ -27,6 +27,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from coord._core.backend import Backend, WatchTarget
+from coord._core.callables import async_call, async_check_function, check_arguments, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import as_text
@@ -37,7 +38,6 @@ from coord._core.validation import check_int
 from coord.errors import CallTimeout, LeaseLost, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn, missing, unchanged
 from coord.recipes._base.client import Background, Named, RecipeClient
-from coord.recipes._base.contended import async_check_guarded
 from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import all_of, own_range
@@ -498,7 +498,7 @@ class AsyncEvery(Named):
                 the client.
             ClosedError: If the client was closed.
         """
-        async_check_guarded(function, self._guard)
+        self._check(function)
         job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
         job.outlasts_close = True
         return job
@@ -512,7 +512,7 @@ class AsyncEvery(Named):
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
-        async_check_guarded(function, self._guard)
+        self._check(function)
         exit_on_sigterm()
         await run_async(self._program(self._client._backend, function))
 
@@ -544,6 +544,12 @@ class AsyncEvery(Named):
         """
         request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
         await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+
+    def _check(self, function: Callable[..., object]) -> None:
+        async_check_function(function)
+        if self._guard is not None and self._guard not in parameters(function):
+            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
+        check_arguments(function, [], [] if self._guard is None else [self._guard])
 
     @async_as_coroutine
     async def _program(self, backend: Backend, function: Callable[..., Awaitable[object]]) -> None:
@@ -577,13 +583,13 @@ class AsyncScheduledFunction(Checked, Generic[P, R]):
     """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:
-        async_check_guarded(function, schedule._guard)
+        schedule._check(function)
         self.schedule = schedule
         self._function = function
         functools.update_wrapper(self, function)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return await self._function(*args, **kwargs)
+        return await async_call(self._function, *args, **kwargs)
 
     def start(self) -> Background:
         """See `AsyncEvery.start`."""

@@ -28,7 +28,7 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, cast
 
 from coord._core.backend import Backend, Declared
 from coord._core.callables import async_call, async_check_callback
-from coord._core.coroutines import async_as_coroutine
+from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, prefix_end
@@ -557,6 +557,7 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
 
     async def close(self) -> None:
         """Leave the group and release all shards, after calling `on_release`. Calling this again has no effect."""
-        running = self._stop()
-        if running is not None:
-            await running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
+        following, running = self._following, self._stop()
+        stopped = running is not None and await running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
+        if stopped and following is not None and not following.inherited:
+            await run_async(following.follower.leave())  # a task that was stopped before it began has not done this

@@ -111,7 +111,8 @@ class AsyncServing(Checked):
     ) -> None:
         check_advertised(address)
         # The registration is created in the background, where an invalid option would only be logged.
-        AsyncRegistration(client, service, "127.0.0.1:1", **options)._warning.detach()
+        trial = AsyncRegistration(client, service, "127.0.0.1:1", **options)
+        trial._warning.detach()
         self._client = client
         self._service = service
         self._address = address

@@ -17,11 +17,11 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections import ChainMap
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, is_typeddict
 
 import grpc
@@ -30,10 +30,10 @@ import pytest
 import coord
 import coord.integrations
 from coord._core.coroutines import run_blocking
-from coord.errors import ClosedError, LeaseLost, UsageError
+from coord.errors import LeaseLost, UsageError
 from coord.integrations.fastapi import Coord
 from coord.integrations.grpc import add_health, channel
-from coord.testing import FaultyServer
+from coord.testing.server import FaultyServer
 from tests.support.waiting import PATIENCE
 
 BODY, CALLBACK, INLINE = "body", "callback", "inline"
@@ -114,7 +114,9 @@ class Stage(logging.Handler):
             self.errors.append(record.exc_info[1])
 
     async def connect(self, **options: Any) -> Any:
-        return await self.enter((coord.aio if self.aio else coord).connect(self.url, namespace=self.namespace, **options))
+        return await self.enter(
+            (coord.aio if self.aio else coord).connect(self.url, namespace=self.namespace, **options)
+        )
 
     async def enter(self, block: Any) -> Any:
         return await self.stack.enter_async_context(block) if self.aio else self.stack.enter_context(block)
@@ -123,7 +125,7 @@ class Stage(logging.Handler):
         return await result if self.aio else result
 
     async def wait_for_error(self) -> None:
-        deadline = time.monotonic() + PATIENCE / 4
+        deadline = time.monotonic() + PATIENCE
         while not self.errors and time.monotonic() < deadline:
             await self.do(asyncio.sleep(0.002) if self.aio else threading.Event().wait(0.002))
 
@@ -313,7 +315,7 @@ TABLE = {
     "rwlock(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.rwlock("x", on_lost=f).read().acquire())),
     "semaphore(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.semaphore("x", 2, on_lost=f).acquire())),
     "serving(options)": Row(CALLBACK, serve),
-    "unique(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.unique("x", on_lost=f).begin())),
+    "unique(on_lost)": Row(CALLBACK, on_lost(lambda c, f: c.unique("x", on_lost=f)._acquire(None))),
     "Channel.subscribe(callback)": Row(INLINE, grpc_subscribe, ("blocking",)),
     "Client(password)": Row(INLINE, password),
     "Client.history(on_progress)": Row(INLINE, request(lambda c, f: c.history(on_progress=f))),
@@ -357,7 +359,32 @@ def test_a_callable_runs_to_its_end_or_is_an_error(
 # --- finding the parameters
 
 
-def takes_function(annotation: object, names: dict[str, Any]) -> bool:
+def public_objects() -> Iterator[Any]:
+    integrations = pkgutil.iter_modules(coord.integrations.__path__, "coord.integrations.")
+    names = ["coord", "coord.aio", "coord.events", "coord.ops", "coord.testing.server", "coord.types"]
+    names += [each.name for each in integrations if "._" not in each.name]
+    for module in map(importlib.import_module, names):
+        own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
+        yield from (getattr(module, name) for name in getattr(module, "__all__", own) if not name.startswith("_"))
+    yield from (coord.Client.__init__, coord.aio.Client.__init__, Coord.__init__)  # recipes have factories instead
+
+
+def public_functions(found: list[Any], classes: dict[str, Any]) -> Iterator[Any]:
+    """Yield the public functions, and the methods of all classes that are public or that one of them returns."""
+    seen = set()
+    for each in found:
+        if id(each) in seen or not str(getattr(each, "__module__", "")).startswith("coord"):
+            continue
+        seen.add(id(each))
+        if inspect.isclass(each):
+            members = [value for name, value in inspect.getmembers(each) if name[0] != "_" or name == "__call__"]
+            found += [getattr(value, "fget", value) for value in members]
+        elif inspect.isfunction(each):
+            yield each
+            found += [classes.get(word) for word in re.findall(r"\w+", str(each.__annotations__.get("return")))]
+
+
+def takes_function(annotation: object, names: Mapping[str, Any]) -> bool:
     """Return whether an annotation contains `Callable`, also through an alias, a type variable or a TypedDict."""
     parts = [names.get(word, word) for word in re.findall(r"\w+", str(annotation))]
     parts += [getattr(each, "__bound__", None) for each in parts]
@@ -365,38 +392,15 @@ def takes_function(annotation: object, names: dict[str, Any]) -> bool:
     return "Callable" in str(parts)
 
 
-def public_functions() -> Iterator[Any]:
-    """Yield the public functions, and the methods of all classes that are public or that one of them returns."""
-    integrations = pkgutil.iter_modules(coord.integrations.__path__, "coord.integrations.")
-    names = ["coord", "coord.aio", "coord.events", "coord.ops", "coord.testing", "coord.types"]
-    modules = [importlib.import_module(name) for name in (*names, *(each.name for each in integrations))]
-    found: list[Any] = []
-    for module in [each for each in modules if "._" not in each.__name__]:
-        own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
-        found += [getattr(module, name) for name in getattr(module, "__all__", own) if not name.startswith("_")]
-    found += [coord.Client.__init__, coord.aio.Client.__init__, Coord.__init__]  # recipes have factories instead
+def test_the_table_has_every_parameter_that_takes_a_function() -> None:
+    public, found = list(public_objects()), set()
     loaded = [module for name, module in sys.modules.copy().items() if re.match(r"coord\.(?!server|cli|console)", name)]
     classes = {name: value for module in loaded for name, value in vars(module).items() if inspect.isclass(value)}
-    for each in found:
-        more: list[Any] = []
-        if not str(getattr(each, "__module__", "")).startswith("coord"):
-            continue
-        if inspect.isclass(each):
-            members = [value for name, value in inspect.getmembers(each) if name[0] != "_" or name == "__call__"]
-            more = [getattr(value, "fget", value) for value in members]
-        elif inspect.isfunction(each):
-            yield each
-            more = [classes.get(word) for word in re.findall(r"\w+", str(each.__annotations__.get("return")))]
-        found += [value for value in more if callable(value) and value not in found]
-
-
-def test_the_table_has_every_parameter_that_takes_a_function() -> None:
-    found = set()
-    for each in public_functions():
-        name = re.sub(r"Async|async_|RecipeMethods\.|\.__init__", "", each.__qualname__)
+    for each in public_functions(public, classes):
+        name = re.sub(r"Async|async_|Recipes\.|\.__init__", "", each.__qualname__)
         annotations = dict(each.__annotations__)
         if decorator := re.match(r"Callable\[\[(.*)\],", str(annotations.pop("return", ""))):
             annotations["decorated"] = decorator[1]
-        names = inspect.unwrap(each).__globals__
+        names = ChainMap(inspect.unwrap(each).__globals__, classes)
         found |= {f"{name}({key})" for key, annotation in annotations.items() if takes_function(annotation, names)}
     assert found == {*TABLE, *NOT_CALLED_HERE}

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from coord._core.callables import check_callback, check_function, parameters
+from coord._core.callables import check_callback
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.waiting import caller
-from coord.errors import NotOwner, UsageError
+from coord.errors import NotOwner
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import Guards
 from coord.recipes._base.keys import check_unreserved
@@ -111,10 +111,3 @@ class Guarded(Contended[A], ABC):
             if acquirer == owner and other._serial > guard._serial and other not in self._entered:
                 return other
         return None
-
-
-def check_guarded(function: Callable[..., Any], guard: str | None) -> None:
-    """Raise `UsageError` if the function's type does not match the client, or it lacks the guard parameter."""
-    check_function(function)
-    if guard is not None and guard not in parameters(function):
-        raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")

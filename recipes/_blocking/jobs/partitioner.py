@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from coord._core.callables import call, check_callback
-from coord._core.coroutines import as_coroutine
+from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
@@ -123,6 +123,7 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
     def close(self) -> None:
         """Leave the group and release all shards, after calling `on_release`. Calling this again has no effect."""
-        running = self._stop()
-        if running is not None:
-            running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
+        following, running = self._following, self._stop()
+        stopped = running is not None and running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
+        if stopped and following is not None and not following.inherited:
+            run_blocking(following.follower.leave())

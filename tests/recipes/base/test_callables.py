@@ -50,6 +50,32 @@ def test_a_coroutine_function_is_refused_before_anything_is_recorded(give: Calla
         assert client.range("", prefix=True).items == ()
 
 
+@pytest.mark.parametrize(
+    "give",
+    [
+        lambda client: client.lock("x", on_lost=lambda: None),
+        lambda client: client.queue("x", backoff=lambda state: 1),
+        lambda client: client.queue("x").consume(lambda job, mailer: None),
+        lambda client: client.config("x", on_change=lambda: None),
+        lambda client: client.config("x", cache_file="/no/such/directory/x.json"),
+        lambda client: client.discover("x", cache_file="."),
+        lambda client: client.every("5m", name="x").start(lambda user: None),
+        lambda client: client.every("5m", name="x", guard="held").start(lambda held, user: None),
+        lambda client: client.election("x").leader_only(lambda: None).start(),
+        lambda client: client.election("x").leader_only(lambda leader: None).start(user="ann"),
+        lambda client: client.register("x", "127.0.0.1:1", check=lambda registration: True),
+        lambda client: client.register("x", "127.0.0.1:1", layout="consul"),
+        lambda client: client.serving("x", "localhost:http"),
+        lambda client: client.serving("x", weight=-1),
+        lambda client: client.serving("x", timeout="soon"),
+        lambda client: client.add_listener(None),
+    ],
+)
+def test_an_argument_for_a_background_task_fails_in_the_caller(give: Callable[[coord.Client], Any]) -> None:
+    with coord.connect("memory://") as client, pytest.raises(UsageError):
+        give(client)
+
+
 NAMED: dict[str, Callable[[Any, str], Callable[..., Any]]] = {
     "lock": lambda client, name: client.lock(name),
     "once": lambda client, name: client.once(name),
