@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-from coord._core.callables import call
+from coord._core.callables import call, check_inline
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -80,6 +80,7 @@ class Guard(BlockGuard):
             NotOwner: If the guard had been released. The function was not called.
             UsageError: If the function is a coroutine function, or returns an awaitable or a generator.
         """
+        check_inline(function)
         self.check()
         return in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 

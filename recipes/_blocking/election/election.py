@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Concatenate, overload
 
 from coord._core import events
 from coord._core.backend import Backend
-from coord._core.callables import call, check_callback, parameters
+from coord._core.callables import call, check_arguments, check_function, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.keys import to_bytes
@@ -222,14 +222,15 @@ class Election(Contended[Leadership]):
 
         Raises:
             UsageError: If the function's type (plain or coroutine) does not match the client, or it lacks a parameter
-                that the name refers to.
+                that the name refers to. A call raises it if the function does not accept the arguments.
         """
-        check_callback(function)
+        check_function(function)
         election_for = self._per_call(function)
         position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
 
         def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[..., R]:
             before, after = args[:position], args[position:]
+            check_arguments(function, ["self"] * position + ["leader"] + ["..."] * len(after), kwargs)
             election = election_for((*before, None, *after), kwargs)
 
             @wraps(function)

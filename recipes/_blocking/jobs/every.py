@@ -10,6 +10,7 @@ from datetime import tzinfo
 from typing import Generic
 
 from coord._core.backend import Backend
+from coord._core.callables import call, check_arguments, check_function, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -24,7 +25,6 @@ from coord.recipes._base.keys import all_of
 from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
-from coord.recipes._blocking._base.contended import check_guarded
 from coord.recipes._blocking._base.failures import try_call
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.every import (
@@ -114,7 +114,7 @@ class Every(Named):
                 the client.
             ClosedError: If the client was closed.
         """
-        check_guarded(function, self._guard)
+        self._check(function)
         job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
         job.outlasts_close = True
         return job
@@ -128,7 +128,7 @@ class Every(Named):
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
-        check_guarded(function, self._guard)
+        self._check(function)
         exit_on_sigterm()
         run_blocking(self._program(self._client._backend, function))
 
@@ -160,6 +160,12 @@ class Every(Named):
         """
         request = Txn(then=(Delete(*all_of(EveryKeys(self._key).runs)),))
         run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+
+    def _check(self, function: Callable[..., object]) -> None:
+        check_function(function)
+        if self._guard is not None and self._guard not in parameters(function):
+            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
+        check_arguments(function, [], [] if self._guard is None else [self._guard])
 
     @as_coroutine
     def _program(self, backend: Backend, function: Callable[..., object]) -> None:
@@ -193,13 +199,13 @@ class ScheduledFunction(Checked, Generic[P, R]):
     """A function with a schedule. A direct call runs the function immediately in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:
-        check_guarded(function, schedule._guard)
+        schedule._check(function)
         self.schedule = schedule
         self._function = function
         functools.update_wrapper(self, function)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._function(*args, **kwargs)
+        return call(self._function, *args, **kwargs)
 
     def start(self) -> Background:
         """See `Every.start`."""

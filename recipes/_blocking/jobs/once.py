@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal
 
-from coord._core.callables import call, check_callback, check_function
+from coord._core.callables import call, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
@@ -107,7 +107,7 @@ class Once(Guarded[OnceGuard]):
             UsageError: If the function's type (plain or coroutine) does not match the client, or its result cannot be
                 recorded.
         """
-        check_callback(function)
+        check_function(function)
         try:
             guard = self._per_call(function)(args, kwargs).begin()
         except AlreadyDone as done:

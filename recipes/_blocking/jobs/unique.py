@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable
 from typing import ClassVar, Literal
 
-from coord._core.callables import call, check_callback, check_function
+from coord._core.callables import call, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
@@ -82,7 +82,7 @@ class Unique(Guarded[UniqueGuard]):
             UsageError: If the function's type (plain or coroutine) does not match the client.
             RequestError: If a request fails.
         """
-        check_callback(function)
+        check_function(function)
         try:
             guard = self._per_call(function)(args, kwargs)._acquire(self._timeout)
         except (AlreadyRunning, AlreadyDone):
