@@ -25,8 +25,8 @@ from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
 from coord._core import fork
 from coord._core.builder import TxnBuilder
-from coord._core.callables import check_callback
-from coord._core.coroutines import run_blocking
+from coord._core.callables import check_callback, check_inline
+from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
@@ -363,7 +363,7 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         start, end = span(key, prefix=prefix, range_end=range_end)
-        spec = WatchSpec(start, end, from_revision, puts, deletes, previous, progress)
+        spec = WatchSpec(start, end, from_revision, puts, deletes, bool(previous), progress)
         return Watch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
@@ -415,7 +415,7 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         check_callback(callback, ["health"])
-        notify = partial(call_in_subtask, callback)
+        notify = partial(as_coroutine(call_in_subtask), callback)
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 
     # --- the history
@@ -440,7 +440,7 @@ class Client(ClientBase, Recipes):
                 goes back to the last compaction. etcd delays writes during a replay, for longer the older its start is.
             back_to: A Unix time. If `max_revisions` does not reach it, go back as far as needed. This has no effect
                 on etcd, which records no times. Use `EventHistory.select` to omit the older events.
-            on_progress: Called with the number of revisions that have been read, and their total.
+            on_progress: A plain function that is called with the number of revisions read so far, and their total.
             timeout: How long to wait for each step.
 
         Raises:
@@ -457,6 +457,8 @@ class Client(ClientBase, Recipes):
         from coord._client._blocking.history.replay import replay
         from coord._client.history.scope import Scope
 
+        if on_progress is not None:
+            check_inline(on_progress, ["read", "total"])
         scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
         return replay(self._connection, scope, max_revisions, back_to, on_progress)
 

@@ -266,11 +266,9 @@ def test_on_lost_is_called_on_the_loop_and_may_be_a_coroutine() -> None:
     run(program())
 
 
-def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
+def test_an_on_lost_that_fails_does_not_keep_the_block_going(caplog: pytest.LogCaptureFixture) -> None:
     async def program() -> None:
         client = Sandbox().client()
-        failures: list[Any] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _loop, context: failures.append(context["exception"]))
 
         def on_lost(_guard: AsyncGuard) -> None:
             raise ValueError("a mistake of the user's")
@@ -282,7 +280,7 @@ def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
 
         with pytest.raises(LockLost):
             await block()
-        assert [type(each) for each in failures] == [ValueError], "and it is told"
+        assert "ValueError: a mistake of the user's" in caplog.text
 
     run(program())
 

@@ -10,6 +10,7 @@ from coord._client._blocking.history.backlog import Backlog
 from coord._client.history.replay import ATTEMPTS, REVISIONS_FOR_ALL, REVISIONS_FOR_ONE, _revision_before
 from coord._client.history.result import EventHistory, HistoryStart
 from coord._client.history.scope import Scope
+from coord._core.callables import call
 from coord._core.coroutines import run_blocking
 from coord._core.durations import timeout_seconds
 from coord._core.model import Default
@@ -52,7 +53,7 @@ def _attempt(
 
     def report(revision: int) -> None:
         if on_progress is not None:
-            on_progress(revision - after, current - after)
+            call(on_progress, revision - after, current - after)
 
     report(after)
     decoding, present = run_blocking(scope.restore(after))
