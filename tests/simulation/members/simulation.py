@@ -23,10 +23,11 @@ from coord.server.runtime import logs
 from coord.server.transport import listeners
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
-from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault, lose_disk_while_founding
+from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault
 from tests.simulation.members.history import History
 from tests.simulation.members.loop import Violation, World, require
 from tests.simulation.members.machine import EPOCH, RESTORED_KEY, Machine, peer_url
+from tests.simulation.members.membership import CHANGES, lose_disk_while_founding
 from tests.simulation.members.network import Network, NetworkLoop
 
 FAULT_SECONDS: Final = 1.5
@@ -171,7 +172,8 @@ class Simulation:
             for workload, pause in ((clients.hold_lease, 0.2), (clients.maintain, 0.7), extra):
                 tasks.create_task(clients.repeat(workload, pause))
             faults = [
-                self._inject(FAULTS, FAULT_SECONDS) for _ in range(0 if clients.calm else self.random.randint(1, 3))
+                self._inject(FAULTS + CHANGES, FAULT_SECONDS)
+                for _ in range(0 if clients.calm else self.random.randint(1, 3))
             ]
             await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
             clients.stop()
