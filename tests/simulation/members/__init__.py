@@ -6,6 +6,7 @@ sockets, threads and disk syncs are replaced. A single seed determines the whole
 - `loop`, `network`, `disk`: virtual time, connections and disks.
 - `machine`: runs a server on them. `budgets` shrinks its limits and checks each turn of its loop.
 - `clients` send requests over `channel`, and `history` checks the responses.
-- `faults` injects failures. `simulation` runs one schedule from start to finish.
+- `faults` injects failures, `membership` adds, wipes and destroys machines, and `recovery` loses the quorum.
+- `simulation` runs one schedule from start to finish.
 - `defects` reintroduces bugs into the server, to show that the simulator finds them.
 """

@@ -45,7 +45,7 @@ class Clients:
         self._channels: dict[str, Channel] = {}
 
     def host(self) -> str:
-        return self._random.choice([machine.host for machine in self._machines if not machine.removed])
+        return self._random.choice([machine.host for machine in self._machines if machine.in_service])
 
     def channel(self, host: str = "") -> Channel:
         host = host or self.host()

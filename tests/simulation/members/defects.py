@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from coord.server.member import founding
+from coord.server import server
+from coord.server.member import first_start, founding, healing
 from coord.server.member.first_start import FirstStart
 from coord.server.member.log_writer import WalWriter
 from coord.server.member.raft_driver import RaftDriver
@@ -17,12 +18,16 @@ from tests.simulation.members.machine import EPOCH
 
 
 class Defect(NamedTuple):
-    """`replacement` replaces an attribute of `owner`. `symptom` is a pattern that the violation must match."""
+    """`replacement` replaces an attribute of `owner`. `symptom` is a pattern that the violation must match.
 
-    owner: type
+    The test adds `fault` to every schedule, which shortens its search.
+    """
+
+    owner: object
     attribute: str
     replacement: object
     symptom: str
+    fault: str = ""
 
     def installed(self) -> Any:
         return mock.patch.object(self.owner, self.attribute, self.replacement)
@@ -53,14 +58,25 @@ async def _enter_as_former_self(start: FirstStart, running: dict[str, Any], real
     return await real(start, running)
 
 
+async def _do_not_wait(*_: object) -> None:
+    pass
+
+
+_FORGOTTEN: Final = "InvariantBroken|members differ|were lost"
+
 DEFECTS: Final = {
     "unsynced-founding": Defect(FirstStart, "_found", _found_without_agreeing, "two clusters exist"),
-    "former-self": Defect(FirstStart, "_enter", _enter_as_former_self, "InvariantBroken|members differ|were lost"),
+    "former-self": Defect(FirstStart, "_enter", _enter_as_former_self, _FORGOTTEN, "lose_disk"),
+    "image-votes": Defect(first_start, "_is_used", lambda *_: False, _FORGOTTEN),
+    "unchecked-quorum": Defect(healing, "_quorum_problem", lambda *_: "", "waited in vain", "autoscale"),
+    "ready-as-learner": Defect(server, "wait_for_promotion", _do_not_wait, "waited in vain", "replace_in_turn"),
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
     "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit"),
     "acknowledgement-before-sync": Defect(
         WalWriter, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),
     "times-not-transferred": Defect(RevisionTimes, "adopt", lambda *_: None, "has different times"),
-    "unknown-leader-ignored": Defect(RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain"),
+    "unknown-leader-ignored": Defect(
+        RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain", "add_member"
+    ),
 }

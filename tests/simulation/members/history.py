@@ -90,6 +90,17 @@ class History:
             self.clusters.setdefault("served", cluster_id)
         require(len(set(self.clusters.values())) == 1, "two clusters exist under one configuration")
 
+    def forget_cluster(self) -> None:
+        """Expect a new cluster with a new log. Call `check` first."""
+        self.clusters.clear()
+        self._log.clear()
+
+    def values_in_log(self, term: int, index: int) -> set[bytes]:
+        """Return the values of the committed puts that a log must contain if it ends at this position."""
+        end = max((at for at, entry in self._log.items() if at <= index and entry.term == term), default=0)
+        entries = [entry for at, entry in self._log.items() if at <= end and entry.kind == NORMAL and entry.data]
+        return {commands.decode(entry.data).put.value for entry in entries}
+
     def saw_commit(self, index: int) -> None:
         self._commit_times += [self._world.now] * (index + 1 - len(self._commit_times))
 

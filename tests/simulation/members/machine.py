@@ -54,6 +54,12 @@ class Machine:
         loop: The loop of the server's process, or None while it is down.
         restored: The data directory was restored from a snapshot.
         removed: The member was removed from the cluster, or is about to be.
+        dead: The machine never starts again.
+        ready: The server has reported ready since the machine last lost its disk.
+        learner: The operator adds it as a learner, and has not promoted it yet.
+        may_vote: The operator must assume that it counts towards the quorum.
+        early_image: A copy of the data directory from before it could store a founding record.
+        late_image: A copy from the last moment before it created a founder's log.
     """
 
     def __init__(self, network: Network, history: History, host: str, root: Path, config: ServerConfig) -> None:
@@ -62,7 +68,9 @@ class Machine:
         self.host, self._network, self._world, self._history = host, network, network.world, history
         self.disk = Disk(self._world, self.lose_power)
         self.loop: ServerLoop | None = None
-        self.removed = self.restored = False
+        self.removed = self.restored = self.dead = self.ready = self.learner = self.may_vote = False
+        self.early_image: Path | None = None
+        self.late_image: Path | None = None
         self._server: Server | None = None
         self.config = dataclasses.replace(
             config,
@@ -80,9 +88,8 @@ class Machine:
         return self._server._member if self.loop and self._server and self._server.started else None
 
     @property
-    def votes(self) -> bool:
-        """Whether the member serves, and knows that it is a voter."""
-        return self.member is not None and not self.member.state.members.is_learner(self.member.identity.member_id)
+    def in_service(self) -> bool:
+        return not self.removed and not self.dead
 
     def restore(self) -> None:
         """Restore a snapshot that has one key."""
@@ -91,15 +98,25 @@ class Machine:
         create_restored(self.config, self.disk.files, lambda bucket: records.get(bucket, ()))
         self.restored = True
 
-    def lose_disk(self) -> None:
+    def take_image(self, name: str) -> Path | None:
+        """Copy the data directory, unless it was restored: such a copy is refused, not replaced."""
+        if self.restored or self.loop is None:
+            return None
+        directory = Path(self.config.directory)
+        return shutil.copytree(directory, directory.with_name(name))
+
+    def lose_disk(self, image: Path | None = None) -> None:
         self.lose_power()
-        self._world.note(f"{self.host} loses its disk")
+        self._world.note(f"{self.host} loses its disk" + (f", and is rebuilt from its {image.name}" if image else ""))
         shutil.rmtree(self.config.directory, ignore_errors=True)
+        if image is not None:
+            shutil.copytree(image, self.config.directory)
         self._history.clusters.pop(self.host, None)
-        self.restored = False
+        self.restored = self.ready = False
+        self.may_vote = True
 
     def start(self) -> None:
-        if self.loop is not None:
+        if self.loop is not None or self.dead:
             return
         self._world.note(f"start {self.host}")
         self._network.off.discard(self.host)
@@ -162,8 +179,13 @@ class Machine:
             self.start()
 
     def _after_turn(self, loop: ServerLoop) -> None:
-        if self.loop is loop and self._server and (opened := self._server._member):
-            self._history.saw_cluster(self.host, opened.identity.cluster_id, serves=self._server.started)
+        if self.loop is loop and (server := self._server):
+            if opened := server._member:
+                self._history.saw_cluster(self.host, opened.identity.cluster_id, serves=server.started)
+            elif server._waiting_servers and self.early_image is None:
+                self.early_image = self.take_image("early image")
+            if server.health.serving:
+                self.ready, self.may_vote = True, self.may_vote or not (self.learner or self.removed)
         if (member := self.member) is not None:
             self._history.saw_commit(member.replica.commit)
             self._history.times.check(member.state)

@@ -13,15 +13,15 @@ from functools import partial
 from typing import Final
 
 from tests.simulation.members.defects import DEFECTS
-from tests.simulation.members.simulation import Simulation
+from tests.simulation.members.simulation import ALL_FAULTS, Simulation
 
 _NOTES: Final = 30
 _MAX_FAILURES: Final = 10
 
 
-def run_one(seed: int, *, defect: str = "", verbose: bool = False) -> tuple[Counter[str], str]:
+def run_one(seed: int, *, defect: str = "", fault: str = "", verbose: bool = False) -> tuple[Counter[str], str]:
     """Return the statistics of a schedule, and the report of its failure if it failed."""
-    simulation, report = Simulation(seed, verbose=verbose), ""
+    simulation, report = Simulation(seed, fault=fault, verbose=verbose), ""
     gc.disable()  # finalizers would run at nondeterministic times
     try:
         with DEFECTS[defect].installed() if defect else contextlib.nullcontext():
@@ -30,6 +30,7 @@ def run_one(seed: int, *, defect: str = "", verbose: bool = False) -> tuple[Coun
         notes = simulation.world.notes[0 if verbose else -_NOTES :]
         repeat = f"seed {seed}: python -m tests.simulation.members --schedules 1 --seed {seed} --verbose"
         repeat += f" --defect {defect}" if defect else ""
+        repeat += f" --fault {fault}" if fault else ""
         report = "\n".join((repeat, *notes, traceback.format_exc()[-4000:]))
     finally:
         gc.enable()
@@ -47,6 +48,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--defect", choices=DEFECTS, help="put a defect back into the server")
+    faults = sorted({fault.__name__ for fault in ALL_FAULTS})
+    parser.add_argument("--fault", choices=faults, help="add this fault to every schedule")
     parser.add_argument("--verbose", action="store_true", help="print all events and server logs of a failure")
     options = parser.parse_args()
     began, totals, failures = time.monotonic(), Counter[str](), 0
@@ -57,7 +60,8 @@ def main() -> int:
             else map
         )
         seeds = range(options.seed, options.seed + options.schedules)
-        for counts, report in each(partial(run_one, defect=options.defect, verbose=options.verbose), seeds):
+        run = partial(run_one, defect=options.defect, fault=options.fault, verbose=options.verbose)
+        for counts, report in each(run, seeds):
             totals += counts
             if report:
                 print(report, flush=True)

@@ -16,6 +16,7 @@ from unittest import mock
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
+from coord.server import server
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
@@ -27,14 +28,20 @@ from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault
 from tests.simulation.members.history import History
 from tests.simulation.members.loop import Violation, World, require
 from tests.simulation.members.machine import EPOCH, RESTORED_KEY, Machine, peer_url
-from tests.simulation.members.membership import CHANGES, lose_disk_while_founding
+from tests.simulation.members.membership import CHANGES, can_spare, lose_disk_while_founding, remove_dead_members
 from tests.simulation.members.network import Network, NetworkLoop
+from tests.simulation.members.recovery import lose_quorum_and_recover
+
+ALL_FAULTS: Final = FAULTS + CHANGES
 
 FAULT_SECONDS: Final = 1.5
 """Faults begin within this time."""
 
 FOUNDING_SECONDS: Final = 0.4
 """Faults during the founding begin within this time, which is about as long as it takes."""
+
+_WORK_SECONDS: Final = 5.0
+"""The clients stop after this time, even if a fault lasts longer."""
 
 _DEADLINE_SECONDS: Final = 45.0
 _MEMORY_DIRECTORY: Final = "/dev/shm" if os.path.isdir("/dev/shm") else None
@@ -43,17 +50,19 @@ _MEMORY_DIRECTORY: Final = "/dev/shm" if os.path.isdir("/dev/shm") else None
 class Simulation:
     """The cluster, the clients and the faults of one seed."""
 
-    def __init__(self, seed: int, *, verbose: bool = False) -> None:
-        """With `verbose`, the notes include the logs of the servers."""
+    def __init__(self, seed: int, *, fault: str = "", verbose: bool = False) -> None:
+        """`fault` is injected in addition to the random ones. With `verbose`, the notes include the servers' logs."""
         self.world = World(seed)
         self.random = self.world.random
         self.network, self.history = Network(self.world), History(self.world)
         self.machines: list[Machine] = []
-        self.clients = Clients(self.world, self.history, self.machines, calm=self.random.random() < 0.1)
-        self.changing_members = asyncio.Lock()
+        self.clients = Clients(self.world, self.history, self.machines, calm=self.random.random() < 0.1 and not fault)
+        self.operating = asyncio.Lock()
+        self.autoscaling = False
+        self._chosen = [each for each in dict.fromkeys(ALL_FAULTS) if each.__name__ == fault]
         self._verbose = verbose
         self._root = Path()
-        self._waiting_for = "the first leader"
+        self._waiting_for = ""
         self._config = ServerConfig(
             election_timeout_ms=500,
             snapshot_count=self.random.choice((5, 20, 1000)),
@@ -61,7 +70,7 @@ class Simulation:
             lease_checkpoint=self.random.random() < 0.3,
             lease_checkpoint_interval_s=1,
             watch_progress_interval_s=0.5,
-            max_learners=5,  # so that a repeated addition is rejected as a duplicate
+            max_learners=20,  # so that a repeated addition is rejected as a duplicate
             strict_reconfig_check=False,  # it waits five seconds after each restart
         )
 
@@ -70,19 +79,25 @@ class Simulation:
         loop = NetworkLoop(self.network, "clients")
         with tempfile.TemporaryDirectory(dir=_MEMORY_DIRECTORY) as root, budgets.installed(self.world), self._taps():
             self._root = Path(root)
-            loop.call_later(_DEADLINE_SECONDS, lambda: require(False, f"waited in vain for {self._waiting_for}"))
             try:
                 self.world.run(loop.create_task(self._main()))
             finally:
                 loop.kill()
                 for machine in self.machines:
                     machine.kill()
-        self.history.check()
-        self.clients.counts["dated revisions"] += self.history.times.dated
+
+    @contextlib.contextmanager
+    def _phase(self, waiting_for: str) -> Iterator[None]:
+        self._waiting_for = waiting_for
+        deadline = asyncio.get_running_loop().call_later(
+            _DEADLINE_SECONDS, lambda: require(False, f"waited in vain for {self._waiting_for}")
+        )
+        yield
+        deadline.cancel()
 
     @contextlib.contextmanager
     def _taps(self) -> Iterator[None]:
-        """Observe the committed entries, the installed snapshots and the log messages of all members."""
+        """Observe the committed entries, the installed snapshots, the founders and the log messages of all members."""
 
         def take_committed(raft: RaftDriver, real: Any = RaftDriver.take_committed) -> Any:
             self.history.saw_entries(entries := real(raft))
@@ -91,6 +106,12 @@ class Simulation:
         def finish_restore(replica: Replica, *arguments: Any, real: Any = Replica.finish_restore) -> None:
             self.clients.counts["snapshots"] += 1
             real(replica, *arguments)
+
+        def open_member(config: ServerConfig, *arguments: Any, real: Any = server.open_member, **options: Any) -> Any:
+            [machine] = [each for each in self.machines if each.config is config]
+            if options["membership"] and options["membership"].founding and machine.late_image is None:
+                machine.late_image = machine.take_image("late image")
+            return real(config, *arguments, **options)
 
         def accept(listening: Any) -> Any:
             loop: Any = asyncio.get_running_loop()
@@ -108,6 +129,7 @@ class Simulation:
             with (
                 mock.patch.object(RaftDriver, "take_committed", take_committed),
                 mock.patch.object(Replica, "finish_restore", finish_restore),
+                mock.patch.object(server, "open_member", open_member),
                 mock.patch.object(listeners, "accept", accept),
                 mock.patch.multiple(logger, handlers=[handler], propagate=False),
             ):
@@ -115,25 +137,32 @@ class Simulation:
         finally:
             logger.setLevel(level)
 
-    def add_machine(self, host: str, cluster: list[str], **settings: Any) -> Machine:
+    def next_host(self) -> str:
+        return f"127.0.0.{len(self.machines) + 1}"
+
+    def add_machine(self, cluster: list[str], **settings: Any) -> Machine:
         members = ",".join(f"{each}={peer_url(each)}" for each in cluster)
         config = dataclasses.replace(self._config, initial_cluster=members, **settings)
-        machine = Machine(self.network, self.history, host, self._root, config)
+        machine = Machine(self.network, self.history, self.next_host(), self._root, config)
         self.machines.append(machine)
         return machine
 
     def members(self) -> list[Machine]:
-        return [machine for machine in self.machines if not machine.removed]
+        return [machine for machine in self.machines if machine.in_service]
 
     def leader(self) -> Machine:
         """Return a machine that believes it is the leader, or any machine if there is none."""
         leaders = [each for each in self.members() if each.member is not None and each.member.replica.is_leader]
         return self.random.choice(leaders or self.members())
 
+    async def wait_until_ready(self) -> None:
+        while not all(each.ready and each.member for each in self.members()):  # noqa: ASYNC110 - they have no event
+            await asyncio.sleep(0.05)
+
     async def _found(self) -> None:
         """Found a cluster, sometimes from a restored snapshot, and sometimes with faults."""
         hosts = [f"127.0.0.{number + 1}" for number in range(self.random.choices((1, 3, 5), (2, 17, 1))[0])]
-        machines = [self.add_machine(host, hosts) for host in hosts]
+        machines = [self.add_machine(hosts) for _ in hosts]
         if restored := self.random.random() < 0.25:
             self.clients.counts["restores"] += 1
             for machine in self.random.sample(machines, self.random.choice((1, 1, len(machines) // 2 + 1))):
@@ -143,8 +172,7 @@ class Simulation:
         if not self.clients.calm and self.random.random() < 0.4:
             self.clients.counts["disturbed foundings"] += 1
             await self._disturb_founding()
-        while not all(machine.votes for machine in machines):  # noqa: ASYNC110 - they have no event for this
-            await asyncio.sleep(0.05)
+        await self.wait_until_ready()
         for member in (machine.member for machine in machines if restored):
             assert member is not None
             require(member.state.store.get(RESTORED_KEY) is not None, "the restored data is missing")
@@ -161,24 +189,48 @@ class Simulation:
         self.network.delays.pop(slow, None)
 
     async def _main(self) -> None:
-        await self._found()
+        with self._phase("the first leader"):
+            await self._found()
         clients, terms = self.clients, self._terms()
+        watches = (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True))
+        watchers = [asyncio.create_task(watch) for watch in watches]
+        for watcher in watchers:
+            watcher.add_done_callback(lambda task: task.cancelled() or task.result())
+        with self._phase("the faults to end"):
+            await self._work_under_faults()
+        await self._converge()
+        require(not clients.calm or self._terms() == terms, "the leader lost its term without a fault")
+        if not clients.calm and self.random.random() < 0.15:
+            await self._rebuild_from_late_image()
+        self.history.check()
+        clients.counts["dated revisions"] += self.history.times.dated
+        if not clients.calm and self.random.random() < 0.15:
+            for watcher in watchers:
+                watcher.cancel()
+            clients.counts["recoveries"] += 1
+            with self._phase("the recovered cluster"):
+                await lose_quorum_and_recover(self)
+
+    async def _work_under_faults(self) -> None:
+        clients = self.clients
         extra = self.random.choice(((clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)))
-        for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
-            asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)
-        self._waiting_for = "the faults to end"
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(clients.repeat(clients.register, 0.06, overlapping=True))
             for workload, pause in ((clients.hold_lease, 0.2), (clients.maintain, 0.7), extra):
                 tasks.create_task(clients.repeat(workload, pause))
-            faults = [
-                self._inject(FAULTS + CHANGES, FAULT_SECONDS)
-                for _ in range(0 if clients.calm else self.random.randint(1, 3))
-            ]
-            await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
+            choices = [ALL_FAULTS] * (0 if clients.calm else self.random.randint(1, 3))
+            faults = [self._inject(each, FAULT_SECONDS) for each in (*choices, self._chosen) if each]
+            running = [tasks.create_task(each) for each in (asyncio.sleep(FAULT_SECONDS), *faults)]
+            await asyncio.wait(running, timeout=_WORK_SECONDS)
             clients.stop()
-        await self._converge()
-        require(not clients.calm or self._terms() == terms, "the leader lost its term without a fault")
+
+    async def _rebuild_from_late_image(self) -> None:
+        """Such an image is detected only if a responding member knows that it has run. After convergence, all do."""
+        if founders := [each for each in self.members() if each.late_image and can_spare(self, each)]:
+            self.clients.counts["late images"] += 1
+            founder = self.random.choice(founders)
+            founder.lose_disk(founder.late_image)
+            await self._converge()
 
     def _terms(self) -> set[int]:
         return {each.member.replica.term for each in self.machines if each.member is not None}
@@ -193,20 +245,24 @@ class Simulation:
 
     async def _converge(self) -> None:
         """Without faults, all members must converge on the same data, and every watcher must receive all of it."""
-        while True:
-            try:
-                self._waiting_for = await self._difference()
-            except Refused as refused:
-                self._waiting_for = f"a successful request after: {refused}"
-            if not self._waiting_for:
-                return
-            await asyncio.sleep(0.2)
+        with self._phase("the first request"):
+            while True:
+                try:
+                    self._waiting_for = await self._difference()
+                except Refused as refused:
+                    self._waiting_for = f"a successful request after: {refused}"
+                if not self._waiting_for:
+                    break
+                await asyncio.sleep(0.2)
 
     async def _difference(self) -> str:
         clients, history = self.clients, self.history
         for machine in self.members():
             machine.start()
         await self.clear_alarms()
+        await remove_dead_members(self)
+        if waiting := [machine.host for machine in self.members() if not machine.ready]:
+            return f"{waiting} to be ready"
         if leases := (await clients.call(methods.LEASE_LEASES, pb.LeaseLeasesRequest())).leases:
             await clients.release([lease.ID for lease in leases])
             return f"the expiry of the leases {[lease.ID for lease in leases]}"

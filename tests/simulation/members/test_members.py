@@ -27,6 +27,7 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
         assert totals[what] > least * SEEDS, f"hardly any {what}: {totals}"
     assert totals["dated revisions"] > 10 * SEEDS, totals
     assert all(totals[what] for what in ("disturbed foundings", "restores", "replacements", "joins")), totals
+    assert all(totals[what] for what in ("early images", "late images", "dead machines", "recoveries")), totals
 
 
 def test_a_seed_is_the_same_schedule_in_every_process() -> None:
@@ -39,11 +40,12 @@ def test_a_seed_is_the_same_schedule_in_every_process() -> None:
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("name", DEFECTS)
 def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
+    fault = DEFECTS[name].fault
     for seed in range(300):
-        _, report = run_one(seed, defect=name)
+        _, report = run_one(seed, defect=name, fault=fault)
         if re.search(DEFECTS[name].symptom, report):
             assert f"--seed {seed}" in report
-            assert not run_one(seed)[1], "the schedule also fails without the defect"
+            assert not run_one(seed, fault=fault)[1], "the schedule also fails without the defect"
             gc.collect()  # while the warning filter applies
             return
     pytest.fail("no schedule found the defect")
