@@ -21,6 +21,9 @@ UNREACHABLE: Final = Status(statuses.UNAVAILABLE, "cannot connect")
 BROKEN: Final = Status(statuses.UNAVAILABLE, "the connection broke")
 DEADLINE: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
+_KEEPALIVE_SECONDS: Final = 3.0
+"""A silent stream breaks after this time, in place of the pings with which grpcio notices a dead machine."""
+
 Metadata = Sequence[tuple[str, str]]
 
 
@@ -148,8 +151,11 @@ class _Responses:
 
     async def __anext__(self) -> Any:
         try:
-            self._call = self._call or await self._stream.__aenter__()
-            return self._decode(await self._call.receive())
+            async with asyncio.timeout(_KEEPALIVE_SECONDS):
+                self._call = self._call or await self._stream.__aenter__()
+                return self._decode(await self._call.receive())
+        except TimeoutError:
+            raise _grpc_error(BROKEN) from None
         except Refused as refused:
             raise _grpc_error(refused.status) if refused.status.code else StopAsyncIteration from None
 
