@@ -37,9 +37,11 @@ def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
         become_candidate(core)
         kind, term = Kind.VOTE, core.term
     log = core.log
+    position = {"index": log.last_index, "log_term": log.last_term}
+    committed = {"commit": log.committed, "hint": log.term(log.committed)}
     for voter in sorted(core.tracker.config.voters):
         if voter != core.id:
-            core.send(kind, voter, term=term, index=log.last_index, log_term=log.last_term, context=context)
+            core.send(kind, voter, term=term, context=context, **position, **committed)
 
 
 def count_own_vote(core: Core) -> None:
@@ -50,7 +52,7 @@ def count_own_vote(core: Core) -> None:
 
 def on_vote_response(core: Core, message: Message) -> None:
     """Count a voter's response if it belongs to the current campaign."""
-    if message.reject and _learn_commit(core, message):
+    if message.reject and _learn_commit(core, message.commit, message.log_term):
         return
     if core.role is Role.PRE_CANDIDATE:
         if message.kind is Kind.PRE_VOTE_RESP and (message.reject or message.term == core.term + 1):
@@ -59,19 +61,20 @@ def on_vote_response(core: Core, message: Message) -> None:
         _count_vote(core, message.sender, granted=not message.reject)
 
 
-def _learn_commit(core: Core, message: Message) -> bool:
-    """Adopt the commit index of a voter that rejected the request.
+def _learn_commit(core: Core, index: int, term: int) -> bool:
+    """Adopt the other member's commit index when a vote is rejected, in either direction.
 
     A leader that demotes or removes itself may be the only member that knows the change is committed. If it then loses
     leadership, the others still need its vote under the old configuration. It rejects them if its log is longer, but
-    cannot become leader itself. In etcd, such a cluster stays leaderless; raft-rs uses the same fix as this function.
+    cannot become leader itself. Likewise, a promoted learner may be the only survivor that knows it votes, and is never
+    asked by a voter with a longer log. In etcd, such clusters stay leaderless; raft-rs has the same fix.
 
     Returns:
-        True if the campaign was aborted because a configuration change must be applied first.
+        True if any campaign was aborted because a configuration change must be applied first.
     """
     log = core.log
-    if message.commit > log.committed and log.matches(message.commit, message.log_term):
-        log.commit_to(message.commit)
+    if index > log.committed and log.matches(index, term):
+        log.commit_to(index)
         if log.has_unapplied_change():
             become_follower(core, core.term, 0)
             return True
@@ -106,6 +109,8 @@ def on_vote_request(core: Core, message: Message) -> None:
     if not (free and core.log.up_to_date(message.index, message.log_term)):
         commit = core.log.committed
         core.send(response, message.sender, reject=True, commit=commit, log_term=core.log.term(commit))
+        if core.role is not Role.LEADER and message.sender in core.tracker.progress:
+            _learn_commit(core, message.commit, message.hint)
         return
     # A pre-vote is for the next term, not this member's current one. The response must carry that term, or the
     # candidate would discard it as stale.

@@ -58,9 +58,10 @@ class Message:
         index: `APP`: index of the entry before `entries`. `APP_RESP`: last matching index, or the rejected one.
             `VOTE`, `PRE_VOTE`: index of the sender's last entry. `READ_INDEX_RESP`: the read index.
         commit: The leader's commit index. In a `HEARTBEAT` it never exceeds what the receiver is known to have. In a
-            rejecting `VOTE_RESP` or `PRE_VOTE_RESP` it is the voter's commit index.
+            vote request, or the rejection of one, it is the sender's commit index.
         reject: Whether the response is a rejection.
-        hint: `APP_RESP`: index that the leader should try next. `TRANSFER_LEADER`: ID of the transferee.
+        hint: `APP_RESP`: index that the leader should try next. `TRANSFER_LEADER`: ID of the transferee. `VOTE`,
+            `PRE_VOTE`: term of the entry at `commit`.
         entries: The entries in an `APP` or `PROP`.
         snapshot: The snapshot metadata in a `SNAP`. The data is transferred separately.
         context: `HEARTBEAT` and `HEARTBEAT_RESP`: the read round number. `READ_INDEX` and `READ_INDEX_RESP`: the read

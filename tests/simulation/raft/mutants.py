@@ -275,7 +275,7 @@ def _(stack: contextlib.ExitStack) -> None:
     ),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, election, "_learn_commit", lambda core, message: False)
+    swap(stack, election, "_learn_commit", lambda core, index, term: False)
 
 
 # Replication

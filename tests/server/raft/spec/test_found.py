@@ -7,7 +7,7 @@ import pytest
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.consensus import CONF_CHANGE, ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.raft.messages import Kind
-from tests.server.raft.spec.group import FOLLOWER, LEADER, Member, change, entries, of, stored
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, entries, of, stored
 
 DEMOTION = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_LEARNER, 1)).encode())
 
@@ -40,12 +40,31 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     assert other.role is LEADER
 
 
+@pytest.mark.parametrize("pre_vote", [False, True])
+def test_a_vote_request_reports_a_committed_promotion(pre_vote):
+    """n1 is gone. n2 has the longest log, but does not know that n3 votes, so it waits for n1."""
+    promotion = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 3)).encode())
+    members = []
+    for member, log, commit in ((2, [promotion, *entries(3, 1)], 1), (3, [promotion], 2)):
+        storage = stored(ConfState((1, 2), (3,)), (1,))
+        storage.append(log)
+        storage.set_hard_state(HardState(1, 1, commit))
+        members.append(Member(member, storage=storage, pre_vote=pre_vote))
+    group = Group(*members)
+    group.settle()
+    for member in (2, 3, 3, 2):
+        group.campaign(member)
+    assert group[2].role is LEADER
+
+
 def test_the_commit_index_of_a_different_log_is_not_taken_over():
     member = Member(1, (1, 2, 3), (1, 1))
     member.node.campaign()
     member.work()
     member.hear(Kind.VOTE_RESP, 2, reject=True, commit=2, log_term=2)
     member.hear(Kind.VOTE_RESP, 2, reject=True, commit=3, log_term=1)
+    member.hear(Kind.VOTE, 2, commit=2, hint=2)
+    member.hear(Kind.VOTE, 4, commit=2, hint=1)  # not a member
     assert member.commit == 0
 
 
