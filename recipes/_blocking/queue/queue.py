@@ -209,7 +209,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Args:
             handler: In blocking code, a plain function, which runs in a thread. In asyncio, a coroutine function or a
                 `functools.partial` of one. It can run blocking code with ``job.to_thread``, for which the worker has
-                `concurrency` threads.
+                a thread for each slot.
             concurrency: How many jobs are processed at the same time.
             grace: How long running jobs may take to finish once the worker is stopped.
 

@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -119,7 +120,9 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
         coord.connect(url := ",".join(each.endpoint for each in members), timeout=PATIENCE) as client,
     ):
         work = client.queue("work")
-        ids = [work.put({"number": n, "seconds": 0.5, "fails": n % 100 == 50}, unique_key=str(n)) for n in range(JOBS)]
+        items = [{"number": n, "seconds": 0.5, "fails": n % 100 == 50} for n in range(JOBS)]
+        with ThreadPoolExecutor(16) as pool:
+            ids = list(pool.map(lambda item: work.put(item, unique_key=str(item["number"])), items))
         workers = [start(url, style) for style in styles]
         for left in range(JOBS - 1, 0, -max(150, JOBS // 42)):  # paced by progress, so that slow workers get to work
             wait_for_depth(work, left)
@@ -141,5 +144,5 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
         done = [int(number) for number in (tmp_path / "done").read_text().split()]
         print(f"{len(set(done))} done, {len(done) - len(set(done))} repeated, {work.depth()}, {dict(faults)}")
         assert set(done) == {n for n in range(JOBS) if n % 100 != 50}
-        assert [job.id for job in work.dead()] == ids[50::100]
+        assert {job.id for job in work.dead()} == set(ids[50::100])
         assert not client.range("coord/queues/work/unique/", prefix=True).items
