@@ -51,6 +51,13 @@ def test_one_founder_chooses_the_revision_and_keeps_it(least: int, chosen: int) 
     assert next_record(first, {"http://b:1": founder("b", 3)}, NOW).members[1].ID == 3
 
 
+def test_a_stored_id_is_kept_only_with_a_founding_record() -> None:
+    stored = founder("a", 7)
+    assert describe(stored, ServerConfig(), Random()).member.ID != 7
+    stored.founding.members.append(stored.member)
+    assert describe(stored, ServerConfig(), Random()).member.ID == 7
+
+
 def test_the_same_flags_never_found_the_same_cluster() -> None:
     one, other = (found_alone(founder("a", 0), NOW).identity for _ in range(2))
     assert one.member_id != other.member_id
