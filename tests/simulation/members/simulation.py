@@ -16,7 +16,7 @@ from unittest import mock
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
-from coord.server import server
+from coord.server import boot, server
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
@@ -107,7 +107,7 @@ class Simulation:
             self.clients.counts["snapshots"] += 1
             real(replica, *arguments)
 
-        def open_member(config: ServerConfig, *arguments: Any, real: Any = server.open_member, **options: Any) -> Any:
+        def open_member(config: ServerConfig, *arguments: Any, real: Any = boot.open_member, **options: Any) -> Any:
             [machine] = [each for each in self.machines if each.config is config]
             if options["membership"] and options["membership"].founding and machine.late_image is None:
                 machine.late_image = machine.take_image("late image")
