@@ -8,11 +8,12 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, gaps, locks, memory, profile, recipes, scale, server
+from benchmarks.suites import failover, gaps, locks, memory, overload, profile, recipes, scale, server
 
 SUITES = {
     "server": server,
     "locks": locks,
+    "overload": overload,
     "recipes": recipes,
     "failover": failover,
     "gaps": gaps,

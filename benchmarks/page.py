@@ -62,6 +62,7 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "server": server_rows,
     "locks": lock_rows,
     "recipes": partial(versus_rows, other="PostgreSQL"),
+    "overload": subject_rows,
     "profile": subject_rows,
     "gaps": subject_rows,
     "gaps_rc1": subject_rows,

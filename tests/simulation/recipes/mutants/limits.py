@@ -7,7 +7,8 @@ import math
 from typing import Any
 
 from coord._client.leases.ledger import Ticket
-from coord.ops import Txn, exists
+from coord._core import shared_leases
+from coord.ops import Txn, exists, version
 from coord.recipes import rate_limit as buckets
 from coord.recipes._base import change_log, keys
 from coord.recipes._base import handover as moves
@@ -15,10 +16,11 @@ from coord.recipes._base.change_log import ChangeLog
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.receipts import Receipt
+from coord.recipes._base.wait_queue import WaitQueue
 from coord.recipes.locks import semaphore as semaphores
 from coord.recipes.locks.multi import MultiGuardBase, in_order
 from tests.simulation.recipes.proof import Mutants, swap
-from tests.simulation.recipes.scenarios import counter, handover, locks, rate_limit, semaphore
+from tests.simulation.recipes.scenarios import counter, handover, locks, overload, rate_limit, semaphore
 
 MUTANTS = Mutants()
 
@@ -26,6 +28,26 @@ MUTANTS = Mutants()
 @MUTANTS.enter("no_receipt", "a duplicate of a change is applied again", "second change", counter.build)
 def no_receipt(stack: contextlib.ExitStack) -> None:
     swap(stack, Receipt, "unchanged", property(lambda self: exists(self.ticket.key)))
+
+
+@MUTANTS.enter("receipt_by_version", "late copies create a receipt again and pass it", "second change", counter.build)
+def receipt_by_version(stack: contextlib.ExitStack) -> None:
+    swap(stack, Receipt, "unchanged", property(lambda self: version(self.ticket.key) == self.count + 1))
+
+
+@MUTANTS.enter("rejected_callers_join", "callers that do not wait keep each other out", "no progress", overload.crowd)
+def rejected_callers_join(stack: contextlib.ExitStack) -> None:
+    swap(stack, WaitQueue, "take_with", WaitQueue.enter)
+
+
+@MUTANTS.enter("failed_grant_stays", "callers wait for a grant that has failed", "no progress", overload.limited)
+def failed_grant_stays(stack: contextlib.ExitStack) -> None:
+    class Lease(shared_leases._Lease):
+        def __setattr__(self, name: str, value: Any) -> None:
+            if value != -math.inf:
+                super().__setattr__(name, value)
+
+    swap(stack, shared_leases, "_Lease", Lease)
 
 
 @MUTANTS.enter("swap_ignores_changes", "a swap overwrites pending changes", "second change", counter.build)

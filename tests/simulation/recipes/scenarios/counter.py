@@ -55,6 +55,7 @@ class EagerCounter(StoredCounter):
 
     fold_after = 2
     bare_after = 1
+    long_lease = 5.0
 
 
 class CounterScenario(Scenario):
@@ -74,10 +75,10 @@ class CounterScenario(Scenario):
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._count(client, EagerCounter(client.backend, b"N", options, self.world.clock.now)))
+                client.start(self.count(client, EagerCounter(client.backend, b"N", options, self.world.clock.now)))
 
-    async def _count(self, client: SimClient, counter: StoredCounter) -> None:
-        backend, shape = client.backend, self.shape
+    async def count(self, client: SimClient, counter: StoredCounter) -> int:
+        backend, shape, added = client.backend, self.shape, 0
         for _ in range(shape.calls):
             step = next(self._steps)
             by, deadline = 2**step, backend.now() + shape.call_timeout
@@ -94,7 +95,9 @@ class CounterScenario(Scenario):
                 if self._made.get(by) != reported:
                     raise Violation(f"a call was told {reported}, and made {self._made.get(by)}")
                 self.entered.append(reported)
+                added += 1
             await backend.sleep(until=backend.now() + shape.rest)
+        return added
 
     def check(self) -> None:
         """Release the objects that the tracebacks of cancelled coroutines keep alive."""
@@ -174,5 +177,5 @@ def build(seed: int) -> CounterScenario:
         ttl=ttl,
         rest=0.0 if ttl is None else chance.choice((0.0, 1.0, 4.0)),
     )
-    faults = Faults(revoke=chance.choice((0, 0, 2)))
+    faults = Faults(break_off=chance.choice((2, 10)), revoke=chance.choice((0, 0, 2)))
     return CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -54,12 +54,12 @@ class LocksScenario(Contention):
         for programs in shape.programs:
             client = self.world.add_client()
             for names in programs:
-                client.start(self._program(client, names))
+                client.start(self.contend(client, names))
         if shape.meddled:
             client = self.world.add_client()
             client.start(self._meddle(client))
 
-    async def _program(self, client: SimClient, names: str) -> int:
+    async def contend(self, client: SimClient, names: str) -> int:
         shape = self.shape
         modes = ["write" if name in "XYZ" else "read" if name in "xyz" else "lock" for name in names]
         members = in_order([b"%s/%s" % (NAME, name.lower().encode()) for name in names], modes)

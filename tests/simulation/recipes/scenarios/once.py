@@ -26,7 +26,7 @@ from coord.recipes._base.wait_queue import Ownership, election_rules
 from coord.recipes._base.waiting import AcquireOptions
 from coord.recipes.jobs.once import OnceJob
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
-from coord.recipes.jobs.skipping import enter_or_skip
+from coord.recipes.jobs.skipping import enter_unless_running
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -85,7 +85,9 @@ class OnceScenario(Contention):
         job = OnceJob(backend, NAME, self.shape.tries, self.world.clock.now, own)
         try:
             enter = partial(job.enter, BY)
-            guard, run = await (enter_or_skip(backend, NAME, LINE, terms.ttl, enter) if limit == 0 else enter(terms))
+            guard, run = await (
+                enter_unless_running(backend, NAME, LINE, terms.ttl, 0, "skip", enter) if limit == 0 else enter(terms)
+            )
         except (LockTimeout, CallTimeout, AlreadyRunning):
             self.timeouts += 1
             return

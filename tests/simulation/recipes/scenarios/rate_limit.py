@@ -63,6 +63,7 @@ class EagerBucket(TokenBucket):
 
     fold_after = 2
     bare_after = 1
+    long_lease = 8.0
 
 
 class RateLimitScenario(Scenario):
@@ -75,7 +76,7 @@ class RateLimitScenario(Scenario):
         self.shape = shape
         for skew in shape.skews:
             client = self.world.add_client()
-            client.start(self._use(client, skew))
+            client.start(self.use(client, skew))
 
     @property
     def skew(self) -> float:
@@ -86,15 +87,15 @@ class RateLimitScenario(Scenario):
             for who, _, by in self.shape.jumps:
                 if who == number:
                     shown.append(shown[-1] + by)
-        return max(shown) - min(shown)
+        return max(shown, default=0.0) - min(shown, default=0.0)
 
     def _wall(self, client: SimClient, skew: float) -> float:
         now = self.world.clock.now()
         jumped = sum(by for number, when, by in self.shape.jumps if number == client.index and now >= when)
         return EPOCH + now + skew + jumped
 
-    async def _use(self, client: SimClient, skew: float) -> None:
-        backend, shape = client.backend, self.shape
+    async def use(self, client: SimClient, skew: float) -> int:
+        backend, shape, admitted = client.backend, self.shape, 0
         bucket = EagerBucket(backend, NAME, shape.rate, lambda: self._wall(client, skew))
         for number in range(1, shape.calls + 1):
             began, tokens = backend.now(), shape.sizes[number % len(shape.sizes)]
@@ -105,7 +106,9 @@ class RateLimitScenario(Scenario):
                 self.timeouts += 1
             else:
                 self.entered.append(Grant(began, backend.now(), tokens))
+                admitted += 1
             await backend.sleep(until=backend.now() + shape.rest)
+        return admitted
 
     @property
     def left_behind(self) -> list[bytes]:

@@ -48,9 +48,9 @@ class RWLockScenario(Contention):
         for programs in shape.programs:
             client = self.world.add_client()
             for program in programs:
-                client.start(self._program(client, program == "w"))
+                client.start(self.contend(client, program == "w"))
 
-    async def _program(self, client: SimClient, writes: bool) -> int:
+    async def contend(self, client: SimClient, writes: bool) -> int:
         shape, line = self.shape, WaitQueue(client.backend, WRITES if writes else READS)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 

@@ -58,9 +58,9 @@ class SemaphoreScenario(Contention):
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._program(client, Demand(*next(demands))))
+                client.start(self.contend(client, Demand(*next(demands))))
 
-    async def _program(self, client: SimClient, demand: Demand) -> int:
+    async def contend(self, client: SimClient, demand: Demand) -> int:
         shape, line = self.shape, PermitQueue(client.backend, NAME, demand)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 

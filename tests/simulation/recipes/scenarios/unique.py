@@ -56,11 +56,12 @@ class UniqueScenario(Contention):
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._want(client))
+                client.start(self.contend(client))
 
-    async def _want(self, client: SimClient) -> None:
+    async def contend(self, client: SimClient) -> int:
         backend, shape, server = client.backend, self.shape, self.world.server
         runs = UniqueRuns(backend, NAME, partial(self.make_guard, backend))
+        ran = 0
         for _ in range(shape.cycles):
             deadline = None if shape.limit is None else backend.now() + (shape.limit or 5.0)
             try:
@@ -68,7 +69,7 @@ class UniqueScenario(Contention):
             except (LockTimeout, CallTimeout, AlreadyDone):
                 self.timeouts += 1
                 continue
-            began = backend.now()
+            began, ran = backend.now(), ran + 1
             self.enter(guard)
             if server.create_revision(DONE) and server.create_revision(guard.key) == guard.fence:
                 raise Violation(f"{guard!r} began in the period of another run")
@@ -80,6 +81,7 @@ class UniqueScenario(Contention):
             finally:
                 self.guards.pop(guard.key, None)
                 await guard._release()
+        return ran
 
     def _only_the_owner_records(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:

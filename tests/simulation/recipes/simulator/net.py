@@ -54,16 +54,21 @@ class Message:
         self.done = done
         self.stage = Stage.REQUEST
         self.late = False  # the sender no longer waits for the response
-        self.not_before = 0.0  # for late requests
+        self.not_before = 0.0  # when it may arrive
         self.result: Any = None
         self.error: CoordError | None = None
 
 
 class Network:
-    """All messages in flight."""
+    """All messages in flight.
+
+    Attributes:
+        latency: The average seconds that a request or a response takes. With 0, only faults delay messages.
+    """
 
     def __init__(self, now: Callable[[], float], number: Callable[[int], int]) -> None:
         self.messages: list[Message] = []
+        self.latency = 0.0
         self._now = now
         self._number = number
         self._count = 0
@@ -72,8 +77,12 @@ class Network:
         """Send a request. `done` is called once, unless the request is abandoned first."""
         self._count += 1
         message = Message(client, self._count, request, give_up, write, done)
+        message.not_before = self._arrival()
         self.messages.append(message)
         return message
+
+    def _arrival(self) -> float:
+        return self._now() + self.latency * (0.5 + self._number(100) / 100) if self.latency else 0.0
 
     def deliver(self, message: Message) -> None:
         """Deliver the request to the server, or the response to its client."""
@@ -88,12 +97,19 @@ class Network:
         if message.late:
             self._over(message)
         else:
-            message.stage = Stage.ANSWER
+            message.stage, message.not_before = Stage.ANSWER, self._arrival()
 
     def break_off(self, message: Message) -> None:
         """Break the connection. The client immediately sees an unknown outcome."""
         self.abandon(message)
         message.done(None, OutcomeUnknown("connection lost") if message.write else Unavailable("connection lost"))
+
+    def break_again(self, message: Message) -> None:
+        """Like `break_off`, but the request arrives with the client's other late ones, as from a proxy that hung."""
+        others = [each.not_before for each in self.messages if each.late and each.client == message.client]
+        self.break_off(message)
+        if others:
+            message.not_before = min(max(others), _last_moment(message))
 
     def time_out(self, message: Message) -> None:
         """The client's deadline passed."""
@@ -109,7 +125,7 @@ class Network:
             return
         message.late = True
         now = self._now()
-        last = message.give_up + SERVER_REQUEST_TIMEOUT - _LAST_MOMENT
+        last = _last_moment(message)
         when = self._number(4)
         if when == 1 or last <= now:
             self._over(message)
@@ -122,3 +138,7 @@ class Network:
         if message.stage is not Stage.OVER:
             message.stage = Stage.OVER
             self.messages.remove(message)
+
+
+def _last_moment(message: Message) -> float:
+    return message.give_up + SERVER_REQUEST_TIMEOUT - _LAST_MOMENT

@@ -84,6 +84,7 @@ SCENARIOS: Final = (
     "counter",
     "rate_limit",
     "handover",
+    "overload",
 )
 """Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
 
@@ -130,6 +131,7 @@ def run_many(build: Build, seeds: range) -> Totals:
 
 def _chunk(job: tuple[str, int, int]) -> Totals:
     name, first, count = job
+    logging.disable(logging.WARNING)  # the faults cause thousands of warnings
     return run_many(builder(name), range(first, first + count))
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from coord.errors import ClosedError
 from tests.simulation.recipes.simulator.choices import Choices
+from tests.simulation.recipes.simulator.load import Load
 from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimWorld, Violation
+
+LOADED_STEP_LIMIT: Final = 100_000
+EMPTY_LEASES_PER_CLIENT: Final = 6  # its sessions, its shared leases, and grants whose responses were lost
 
 
 class Scenario:
@@ -14,16 +18,20 @@ class Scenario:
 
     Attributes:
         world: The simulated environment.
+        load: Callers that keep calling until every client has succeeded after the faults. There may be none.
         entered: One item per success, such as an acquisition, delivery or term.
         timeouts: Number of waits that timed out.
     """
 
     step_limit: ClassVar[int] = 6000
     settle_seconds: ClassVar[float] = 60.0
+    key_limit: ClassVar[int] = 30
+    """How many keys a run may leave in the store, however many calls it made."""
 
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0) -> None:
         self.world = SimWorld(choices, faults=faults, budget=budget)
         self.world.waits_forever = self.waits_forever
+        self.load = Load(self.world)
         self.entered: list[Any] = []
         self.timeouts = 0
 
@@ -72,10 +80,12 @@ class Scenario:
             if ending[-1].over:
                 ending.pop()
                 continue
-            if world.steps > self.step_limit:
+            if world.steps > (LOADED_STEP_LIMIT if self.load.callers else self.step_limit):
                 raise Violation(f"programs do not end: {self.left()}")
             self._step()
         world.budget = 0
+        for client in world.clients:
+            client.flaky = 0
         until = world.clock.now() + self.settle_seconds
         while not self.settled():
             if world.at_rest or world.clock.now() > until:
@@ -83,11 +93,22 @@ class Scenario:
             self._step()
         if self.left_behind:
             raise Violation(f"keys left behind: {self.left_behind}")
+        self._check_bounds()
         self.finish()
+
+    def _check_bounds(self) -> None:
+        server = self.world.server
+        if len(keys := server.keys(b"")) > self.key_limit:
+            raise Violation(f"too many keys: {keys}")
+        empty = [lease for lease in server.machine.lessor.ids() if not server.machine.lessor.keys_of(lease)]
+        if len(empty) > EMPTY_LEASES_PER_CLIENT * len(self.world.clients):
+            raise Violation(f"too many leases: {len(empty)} have no key")
 
     def _step(self) -> None:
         self.world.step()
         self.check()
+        if self.load.callers:
+            self.load.check()
         failed, self.world.failed = self.world.failed, None
         if failed is None or failed.error is None:
             return

@@ -42,7 +42,8 @@ class Faults:
     """The weight of each fault, relative to 20 for ordinary events; 0 for never.
 
     Attributes:
-        break_off: A connection breaks during a request or its response.
+        break_off: A connection breaks during a request or its response. The next few may break too, which leaves
+            several late copies of one request, or of all requests of one call.
         delay: Time passes while messages are in flight.
         cancel: A waiting coroutine is cancelled.
         crash: A client's process dies.
@@ -115,6 +116,7 @@ class SimClient:
         self.closing = False
         self.stopped_until = -_FOREVER  # suspended until this time
         self.cut_until = -_FOREVER  # partitioned until this time
+        self.flaky = 0  # how many more of its requests are likely to break
         self.woken = False
         self.wake_at = _FOREVER
         self._leases = (index + 1) << 32
@@ -215,6 +217,7 @@ class SimWorld:
         self.at_rest = False  # no further event is possible
         self.faults = faults or Faults()
         self.budget = budget  # remaining fault budget
+        self._fault_spacing = self._next_fault = 0  # in steps
         self.ttl = ttl
         self.revoked: set[int] = set()  # leases revoked externally, without their owners' knowledge
         self.waits_forever: Callable[[Program], bool] = lambda _: False  # coroutines that run forever
@@ -227,6 +230,17 @@ class SimWorld:
         client = SimClient(self, len(self.clients))
         self.clients.append(client)
         return client
+
+    def spread_faults(self, *, steps: int) -> None:
+        """Leave up to this many steps before each fault. Otherwise a long run spends its budget at the start."""
+        self._fault_spacing, self._next_fault = steps, self.steps + self.choices.number(steps)
+
+    @property
+    def faults_ended(self) -> bool:
+        """Whether there will be no further fault, and every client that is alive can reach the server."""
+        now = self.clock.now()
+        alive = [each for each in self.clients if not each.crashed and not each.closing]
+        return self.budget <= 0 and not any(each.flaky or each.stopped or now < each.cut_until for each in alive)
 
     def waker(self) -> Callable[[], None]:
         """Return the waker of the current coroutine.
@@ -266,6 +280,8 @@ class SimWorld:
         event = self.choices.pick(events)
         if event.fault:
             self.budget -= 1
+            if self._fault_spacing:
+                self.spread_faults(steps=self._fault_spacing)
         event.do()
 
     def _local(self) -> list[Event]:
@@ -295,7 +311,8 @@ class SimWorld:
     def _anything(self) -> list[Event]:
         events: list[Event] = []
         now = self.clock.now()
-        faults, fragile = self.faults, self.budget > 0
+        faults, fragile = self.faults, self.budget > 0 and self.steps >= self._next_fault
+        in_transit = False
         for message in self.net.messages:
             code = message.client << 8 | (message.ordinal & 0xFF)
             if message.late:
@@ -303,6 +320,9 @@ class SimWorld:
                     events.append(Event(20, _LATE << 16 | code, partial(self.net.deliver, message)))
                 continue
             client = self.clients[message.client]
+            if now < message.not_before:
+                in_transit = True
+                continue
             if now < client.cut_until or (message.stage is Stage.ANSWER and client.stopped):
                 continue
             events.append(Event(20, _MESSAGE << 16 | code, partial(self.net.deliver, message)))
@@ -310,7 +330,9 @@ class SimWorld:
                 # The process was suspended when the deadline passed, so the response and the timer now race.
                 events.append(Event(20, _OVERDUE << 16 | code, partial(self.net.time_out, message)))
             if fragile and faults.break_off:
-                events.append(Event(faults.break_off, _BREAK << 16 | code, partial(self.net.break_off, message), True))
+                events.append(Event(faults.break_off, _BREAK << 16 | code, partial(self._break, message), True))
+            if client.flaky and message.stage is Stage.REQUEST:
+                events.append(Event(20, _BREAK << 16 | code, partial(self._break_again, message)))
         for client in self.clients:
             if client.backend.hub.watchers and not client.stopped and now >= client.cut_until:
                 self._watch_events(client, events)
@@ -318,7 +340,7 @@ class SimWorld:
         if expiry is not None and expiry <= now:
             events.append(Event(20, _EXPIRE << 16, self._expire))
         at_rest = not events
-        if at_rest:
+        if at_rest and not in_transit:
             for check in self.idle_checks:
                 check()
         if fragile:
@@ -353,9 +375,10 @@ class SimWorld:
         soonest = self.server.next_expiry or _FOREVER
         soonest = soonest if soonest > now else _FOREVER
         for message in self.net.messages:
-            instant = message.not_before if message.late else message.give_up
-            if instant > now:
-                soonest = min(soonest, instant)
+            if message.not_before > now:
+                soonest = min(soonest, message.not_before)
+            if message.give_up > now and not message.late:
+                soonest = min(soonest, message.give_up)
         for client in self.clients:
             if client.crashed:
                 continue
@@ -414,6 +437,14 @@ class SimWorld:
             events.append(Event(faults.restart, _RESTART << 16, self.restart, True))
         if faults.compact:
             events.append(Event(faults.compact, _COMPACT << 16, self.server.compact, True))
+
+    def _break(self, message: Message) -> None:
+        self.clients[message.client].flaky = (0, 0, 2, 4)[self.choices.number(4)]
+        self.net.break_off(message)
+
+    def _break_again(self, message: Message) -> None:
+        self.clients[message.client].flaky -= 1
+        self.net.break_again(message)
 
     def cancel(self, program: Program) -> None:
         """Cancel a waiting coroutine."""

@@ -1,0 +1,100 @@
+"""Simulates locks and limits whose callers never pause, on a network with latency.
+
+The callers do not wait or have short timeouts, and there may be many more of them than permits. The invariants are
+those of each recipe's own scenario, and the progress check of `tests.simulation.recipes.simulator.load`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from coord.recipes.counter import CounterOptions, StoredCounter
+from coord.recipes.locks.permits import Demand
+from coord.recipes.rate_limit import Rate
+from tests.simulation.recipes.scenarios import counter, lock, locks, rate_limit, rwlock, semaphore, unique
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient
+
+Call = Callable[[SimClient], Awaitable[object]]
+Recipe = Callable[[Choices, Any], tuple[Scenario, list[Call]]]
+"""Takes the timeout, and returns a scenario without clients and the calls that each client makes in rotation."""
+
+HOLD = 0.2
+MONTH = 30 * 86400.0
+
+
+def _lock(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = lock.LockScenario(choices, lock.Shape((), hold=HOLD, limit=limit))
+    return made, [made.contend]
+
+
+def _semaphore(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = semaphore.SemaphoreScenario(choices, semaphore.Shape((), hold=HOLD, limit=limit))
+    return made, [partial(made.contend, demand=Demand(3, weight)) for weight in (1, 2)]
+
+
+def _rwlock(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = rwlock.RWLockScenario(choices, rwlock.Shape((), hold=HOLD, limit=limit))
+    return made, [partial(made.contend, writes=writes) for writes in (True, True, True, False)]
+
+
+def _locks(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = locks.LocksScenario(choices, locks.Shape((), hold=HOLD, limit=limit))
+    return made, [partial(made.contend, names=names) for names in ("ab", "bX")]
+
+
+def _unique(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = unique.UniqueScenario(choices, unique.Shape((), hold=HOLD, period=0.0, limit=limit))
+    return made, [made.contend]
+
+
+def _quota(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = counter.CounterScenario(choices, counter.Shape((), calls=1, call_timeout=limit))
+    options, now = CounterOptions(counter.START, period=MONTH), made.world.clock.now
+    return made, [lambda client: made.count(client, StoredCounter(client.backend, b"N", options, now))]
+
+
+def _rate_limit(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    shape = rate_limit.Shape((), calls=1, rest=0.1, rate=Rate(5.0, 10_000), call_timeout=limit)
+    made = rate_limit.RateLimitScenario(choices, shape)
+    return made, [partial(made.use, skew=0.0)]
+
+
+LOCKS: list[Recipe] = [_lock, _semaphore, _rwlock, _locks, _unique]
+LIMITS: list[Recipe] = [_quota, _rate_limit]
+
+
+def _loaded(recipe: Recipe, seed: int, *, callers: int, limit: float, latency: float, faults: Faults) -> Scenario:
+    made, calls = recipe(RandomChoices(seed), limit)
+    world = made.world
+    world.net.latency, world.faults, world.budget = latency, faults, world.choices.number(4)
+    world.spread_faults(steps=25 * callers)
+    for _ in range(2):
+        client = world.add_client()
+        for number in range(callers):
+            made.load.add(client, partial(calls[number % len(calls)], client))
+    return made
+
+
+def crowd(seed: int) -> Scenario:
+    """Return a run in which 16 callers ask for a lock without waiting."""
+    return _loaded(LOCKS[seed % len(LOCKS)], seed, callers=8, limit=0, latency=0.1, faults=Faults())
+
+
+def impatient(seed: int) -> Scenario:
+    """Return a run in which a few callers wait for a lock for about as long as it is held."""
+    return _loaded(LOCKS[seed % len(LOCKS)], seed, callers=2, limit=0.5, latency=0.01, faults=Faults())
+
+
+def limited(seed: int) -> Scenario:
+    """Return a run in which calls with a short timeout need a long lease, which a dead client would leave behind."""
+    faults = Faults(crash=0, close=0, cancel=0)
+    return _loaded(LIMITS[seed % len(LIMITS)], seed, callers=1, limit=0.3, latency=0.01, faults=faults)
+
+
+def build(seed: int) -> Scenario:
+    """Return the scenario for a seed."""
+    return (crowd, impatient, limited)[seed % 3](seed)
