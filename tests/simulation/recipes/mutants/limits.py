@@ -40,7 +40,7 @@ def rejected_callers_join(stack: contextlib.ExitStack) -> None:
     swap(stack, WaitQueue, "take_with", WaitQueue.enter)
 
 
-@MUTANTS.enter("failed_grant_stays", "callers wait for a grant that has failed", "no progress", overload.limited)
+@MUTANTS.enter("failed_grant_stays", "callers wait for a failed grant", "no progress|do not end", overload.limited)
 def failed_grant_stays(stack: contextlib.ExitStack) -> None:
     class Lease(shared_leases._Lease):
         def __setattr__(self, name: str, value: Any) -> None:

@@ -20,7 +20,7 @@ from coord.recipes._base.change_log import SECOND
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
-from tests.simulation.recipes.simulator.world import Faults, SimCancelled, SimClient, Violation
+from tests.simulation.recipes.simulator.world import BROKEN_CONNECTIONS, Faults, SimCancelled, SimClient, Violation
 
 KEY = b"coord/counters/N"
 RECEIPTS = b"coord/counters/!receipts"
@@ -177,5 +177,5 @@ def build(seed: int) -> CounterScenario:
         ttl=ttl,
         rest=0.0 if ttl is None else chance.choice((0.0, 1.0, 4.0)),
     )
-    faults = Faults(break_off=chance.choice((2, 10)), revoke=chance.choice((0, 0, 2)))
+    faults = chance.choice((Faults(), Faults(revoke=2), BROKEN_CONNECTIONS))
     return CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

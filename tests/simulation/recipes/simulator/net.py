@@ -64,11 +64,13 @@ class Network:
 
     Attributes:
         latency: The average seconds that a request or a response takes. With 0, only faults delay messages.
+        abandoned: How many requests never got a response.
     """
 
     def __init__(self, now: Callable[[], float], number: Callable[[int], int]) -> None:
         self.messages: list[Message] = []
         self.latency = 0.0
+        self.abandoned = 0
         self._now = now
         self._number = number
         self._count = 0
@@ -118,6 +120,7 @@ class Network:
 
     def abandon(self, message: Message) -> None:
         """Abandon a message. The request may still arrive soon, later, at the last moment, or never."""
+        self.abandoned += not message.late
         if message.stage is not Stage.REQUEST:
             self._over(message)
             return

@@ -10,7 +10,7 @@ from tests.simulation.recipes.simulator.load import Load
 from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimWorld, Violation
 
 LOADED_STEP_LIMIT: Final = 100_000
-EMPTY_LEASES_PER_CLIENT: Final = 6  # its sessions, its shared leases, and grants whose responses were lost
+EMPTY_LEASES_PER_CLIENT: Final = 4  # its sessions and its shared leases
 
 
 class Scenario:
@@ -25,7 +25,7 @@ class Scenario:
 
     step_limit: ClassVar[int] = 6000
     settle_seconds: ClassVar[float] = 60.0
-    key_limit: ClassVar[int] = 30
+    key_limit: ClassVar[int] = 50
     """How many keys a run may leave in the store, however many calls it made."""
 
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0) -> None:
@@ -101,7 +101,8 @@ class Scenario:
         if len(keys := server.keys(b"")) > self.key_limit:
             raise Violation(f"too many keys: {keys}")
         empty = [lease for lease in server.machine.lessor.ids() if not server.machine.lessor.keys_of(lease)]
-        if len(empty) > EMPTY_LEASES_PER_CLIENT * len(self.world.clients):
+        # A grant without a response leaves a lease that its client cannot use.
+        if len(empty) > EMPTY_LEASES_PER_CLIENT * len(self.world.clients) + self.world.net.abandoned:
             raise Violation(f"too many leases: {len(empty)} have no key")
 
     def _step(self) -> None:

@@ -67,6 +67,10 @@ class Faults:
     revoke: int = 0
 
 
+BROKEN_CONNECTIONS: Final = Faults(10, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0)
+"""Leaves the most late copies of requests."""
+
+
 class Program:
     """A running coroutine of a client."""
 
