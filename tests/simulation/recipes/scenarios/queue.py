@@ -36,7 +36,14 @@ from tests.simulation.recipes.scenarios.queue_model import MIDNIGHT, QueueModel,
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.kept import SimOwner
 from tests.simulation.recipes.simulator.scenario import Scenario
-from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimClient, Violation
+from tests.simulation.recipes.simulator.world import (
+    BROKEN_CONNECTIONS,
+    Faults,
+    Program,
+    SimCancelled,
+    SimClient,
+    Violation,
+)
 
 QUEUE: Final = "q"
 
@@ -102,6 +109,7 @@ class QueueScenario(Scenario):
     """One run. `entered` holds the ID of each delivered job."""
 
     step_limit = 12_000
+    key_limit = 150  # dead jobs stay, and so do those that no consumer is left for
     settle_seconds = 90.0
 
     def __init__(
@@ -486,5 +494,5 @@ def build(seed: int) -> QueueScenario:
         shape = replace(shape, controls=chance.choice((0, 1, 2)))
     if shape.capacity is not None:
         shape = replace(shape, revivals=0)  # revivals ignore the limit
-    faults = Faults(revoke=chance.choice((0, 0, 2)))
+    faults = chance.choice((Faults(), Faults(), Faults(revoke=2), BROKEN_CONNECTIONS))
     return QueueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7))
