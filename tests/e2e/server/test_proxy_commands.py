@@ -120,6 +120,8 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
             until(lambda: direct.get(key), "it waits")
             waiting.cancel()
             until(lambda: not direct.get(key), "it has given up")
+        with connect(address) as proxied:
+            assert {each.clock for each in proxied.history("lock").events} == {"server"}
 
         assert ctl("del", "", "--from-key") == "1\n"
         assert direct.get("out")
