@@ -97,8 +97,10 @@ class AsyncBacklog:
             elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
                 on_progress(self._add(reply))
                 deadline, quiet_at = self._deadline(), clock.now() + quiet
-            elif reply.watch_id == -1 and reply.header.revision >= self._until and clock.now() >= quiet_at:
-                return
+            elif reply.header.revision >= self._until and clock.now() >= quiet_at:
+                if reply.watch_id == -1:
+                    return
+                self._reached[reply.watch_id] = self._until  # the gRPC proxy reports progress for each watcher
 
     def _add(self, reply: rpc_pb2.WatchResponse) -> int:
         """Keep the changes in a reply, and return the last revision among them."""
