@@ -83,7 +83,8 @@ def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
 
 def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def add(name: str, prefix: str) -> tuple[int, str]:
-        return run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)[::2]
+        code, _, err = run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
+        return code, err
 
     with coord.connect((prod / "root").as_uri(), timeout=PATIENCE) as root:
         root.auth.add_role("interrupted")
