@@ -60,7 +60,7 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
         assert "NOSPACE" in cli("alarm", "list")[1]
         revision = str(client.status().header.revision)
         for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
-            if words != ["status"]:  # which fails while there is an alarm
+            if program != "export" and words != ["status"]:  # status fails while there is an alarm
                 assert (program, cli(*[revision if word.isdecimal() else word for word in words])[0]) == ("coord", 0)
         assert json.loads(cli("alarm", "list", "-w", "json")[1]) == {"alarms": []}
         client.put("large", bytes(300_000))
