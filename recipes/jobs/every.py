@@ -589,7 +589,8 @@ class AsyncScheduledFunction(Checked, Generic[P, R]):
         functools.update_wrapper(self, function)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return await async_call(self._function, *args, **kwargs)
+        result: R = await async_call(self._function, *args, **kwargs)
+        return result
 
     def start(self) -> Background:
         """See `AsyncEvery.start`."""

@@ -205,7 +205,8 @@ class ScheduledFunction(Checked, Generic[P, R]):
         functools.update_wrapper(self, function)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return call(self._function, *args, **kwargs)
+        result: R = call(self._function, *args, **kwargs)
+        return result
 
     def start(self) -> Background:
         """See `Every.start`."""
