@@ -171,6 +171,26 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
             until(lambda: not any(each.available for each in view.instances), "one failure is enough")
 
 
+def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_available(port):
+    first, second = Check(), Check()
+    options = {"drain": 0, "check_every": 60, "check_timeout": 60}
+    with (
+        coord.connect("memory://") as one,
+        coord.connect(one.endpoints[0]) as other,
+        one.serving("orders", "127.0.0.1:80", check=first, **options) as old,
+    ):
+        first.results.put(False)
+        until(lambda: one.instances("orders"), "it is registered")
+        [registered] = one.instances("orders")
+        lease = one.get(registered.key).lease
+        with other.serving("orders", "127.0.0.1:80", check=second, **options):
+            assert not second.called.wait(0.3)
+            old.close()
+            until(lambda: (item := one.get(registered.key)) and item.lease != lease, "the second worker has written")
+            assert not one.instances("orders")[0].available
+            second.results.put(True)
+
+
 def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
     check = Check()
     with (
