@@ -17,6 +17,8 @@ RUN python -c "import coord.cli.main, coord.server.run.process, http.client" \
     && install -d -m 700 -o 65532 -g 65532 /var/lib/coord
 
 COPY deploy/entrypoint.sh /usr/local/coord/entrypoint.sh
+# COPY keeps the mode of the checkout, which may be private.
+RUN chmod 644 /usr/local/coord/entrypoint.sh
 ENV COORD_ENDPOINTS=http://127.0.0.1:2379
 USER 65532:65532
 VOLUME /var/lib/coord

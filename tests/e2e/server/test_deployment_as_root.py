@@ -97,7 +97,8 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
 
     with machine.serving():
         machine.run("\n".join([endpoint, "coord put key saved", *backup, "coord put key lost"]))
-    machine.run(move_aside + restore)
+    new_machine = "rm -r /var/lib/coord; mkdir -m 700 home; mv backup.db home; cd home\n"
+    machine.run(move_aside + new_machine + restore)
     with machine.serving():
         assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
 
