@@ -141,7 +141,8 @@ class ClusterFolder:
             yield self.path / name / "tls.crt", certificates.renew(ca, self.path / name / "tls")
 
     def _names_with(self, file: str) -> list[str]:
-        return sorted(each.parent.name for each in self.path.glob(f"*/{file}"))
+        # Not glob(), which skips a folder that was given to the server's user, so that it would not be renewed.
+        return sorted(each.name for each in self.path.iterdir() if each.is_dir() and each / file in each.iterdir())
 
     def _members(self) -> list[Member]:
         found = []

@@ -136,6 +136,19 @@ def test_an_added_member_can_only_join(capsys):
     assert json.loads(Path("prod/root/client.json").read_text())["endpoints"][3:] == ["https://d.test:2379"]
 
 
+def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch):
+    def deny(path: Path) -> Any:
+        if path.name == "b":
+            raise PermissionError(13, "Permission denied", str(path))
+        return iterdir(path)
+
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    iterdir = Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", deny)  # a mode would not stop root
+    code, out, err = run(capsys, "cluster", "renew", "prod")
+    assert (code, out, "Permission denied" in err) == (1, "", True)
+
+
 def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):
     run(capsys, "cluster", "init", "prod", *MEMBERS)
     before = files()
