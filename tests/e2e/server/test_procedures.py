@@ -32,14 +32,15 @@ PATIENCE = 60.0
 VOLUME = "/var/lib/coord"
 [DATA_DIR] = {
     found
-    for name in ("Dockerfile", "systemd/coord.service")
-    for found in re.findall(r"ETCD_DATA_DIR=(\S+)", (ROOT / "deploy" / name).read_text())
+    for name in ("entrypoint.sh", "systemd/coord.service")
+    for found in re.findall(r"(?:ETCD_DATA_DIR|--data-dir)=(\S+)", (ROOT / "deploy" / name).read_text())
 }
 
 
 def documented(page: str, heading: str) -> list[str]:
-    """Return the shell blocks under a heading."""
+    """Return the shell blocks under a heading, for this user. test_deployment_as_root.py runs them with two users."""
     text = (ROOT / "docs/operations" / page).read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+    text = re.sub(r"runuser -u coord -- |-[og] coord ", "", text)
     return [block.replace("\\\n", "").strip() for block in re.findall(r"```sh\n(.*?)```", text, re.S)]
 
 
