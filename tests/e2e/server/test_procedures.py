@@ -55,7 +55,6 @@ class Machine(ServerProcess):
         return super().start(flags=flags, wait=wait)
 
     def shell(self, command: str, status: int = 0) -> str:
-        command = command.replace("runuser -u coord -- ", "").replace(" -o coord", "")  # the tests have one user
         ended = subprocess.run(
             ["sh", "-c", command.replace(VOLUME, f"{self.home}{VOLUME}")],
             cwd=self.home,
