@@ -99,26 +99,31 @@ def _parse_request(request: bytes) -> tuple[int, Rate, float]:
     return int(tokens), Rate(float(per_second), int(burst)), float(reserve)
 
 
+class _Usage:
+    """The `per` that a name is used with, and when earlier ones were left. Threads replace both in one step."""
+
+    def __init__(self) -> None:
+        self.pers: tuple[float, dict[float, float]] = (0.0, {})
+
+
 class _ClientState:
     """What a client remembers in order to report settings and clocks that disagree. Thread-safe."""
 
     def __init__(self) -> None:
         self._warned = False
-        # For each name: the `per` in use, and when the client switched away from earlier ones.
-        self._pers: Callable[[bytes], list[tuple[float, dict[float, float]]]]
-        self._pers = lru_cache(CACHED_NAMES)(lambda _name: [(0.0, {})])
+        self._usage: Callable[[bytes], _Usage] = lru_cache(CACHED_NAMES)(lambda _name: _Usage())
 
     def check_per(self, name: bytes, per: float, now: float) -> None:
         """Record the use of a limit, and raise `UsageError` if it switches back to a recent `per`."""
-        cell = self._pers(name)
-        current, earlier = cell[0]
+        usage = self._usage(name)
+        current, earlier = usage.pers
         if per == current:
             return
         recent = {each: at for each, at in earlier.items() if now - at < SWITCH_BACK_SECONDS}
         if per in recent:
             text = f"rate limit {as_text(name)!r} is used with both per={per:g} and per={current:g} seconds"
             raise UsageError(f"{text}, which would share one bucket; give each limit its own name", name=as_text(name))
-        cell[0] = per, {**recent, current: now}
+        usage.pers = per, {**recent, current: now}
 
     def warn_clock_lead(self, name: bytes, lead: int) -> None:
         """Log only once, because a wrong clock affects every name, and there may be one for each user."""
