@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
 from coord._system.files import make_private_directory, open_private, sync, sync_directory
 from coord.errors import UsageError
+from coord.server.transport.self_signed import general_name
 
 try:
     from cryptography import x509
@@ -66,7 +66,7 @@ def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) ->
     ]
     if hosts:
         purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        extensions.append(x509.SubjectAlternativeName(map(_alternative_name, hosts)))
+        extensions.append(x509.SubjectAlternativeName(map(general_name, hosts)))
     extensions.append(x509.ExtendedKeyUsage(purposes))
     _sign(ca, owner, _name(common_name), _own_key(owner).public_key(), extensions)
 
@@ -119,13 +119,6 @@ def _read_certificate(owner: Path) -> x509.Certificate:
 
 def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)])
-
-
-def _alternative_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
 
 
 def _key_usage(*, ca: bool) -> x509.KeyUsage:

@@ -179,8 +179,9 @@ class ClusterFolder:
         self, member: Member, members: Sequence[Member], directories: Directories, **more: str
     ) -> PurePosixPath:
         folder = self.path / member.name
-        # The peer port checks the caller's address, and connections to loopback come from one of these two.
-        hosts = {member.url.host, "127.0.0.1", "::1"} if member.url.is_local else {member.url.host}
+        # The peer port checks the caller's address. Debian resolves a host's own name to 127.0.1.1, so members on that
+        # host call each other from 127.0.0.1.
+        hosts = {member.url.host, "127.0.0.1", "::1"}
         certificates.issue(self._members_ca, folder / "tls", f"member {member.name}", sorted(hosts))
         self._copy_ca(self._members_ca, folder / "ca.crt")
         self._copy_ca(self._users_ca, folder / "users-ca.crt")

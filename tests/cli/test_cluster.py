@@ -12,7 +12,9 @@ import pytest
 import yaml
 from cryptography import x509
 
+import coord
 from coord.cli import certificates, cluster_folder
+from coord.errors import UsageError
 from coord.server.config.file import from_file
 from coord.server.config.flags import build
 from tests.cli.test_main import run
@@ -147,6 +149,33 @@ def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch)
     monkeypatch.setattr(Path, "iterdir", deny)  # a mode would not stop root
     code, out, err = run(capsys, "cluster", "renew", "prod")
     assert (code, out, "Permission denied" in err) == (1, "", True)
+
+
+def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys):
+    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399", "--config-dir=/conf")
+    for section, ca in {"peer-transport-security": "members.crt", "client-transport-security": "users.crt"}.items():
+        trusted = settings("a")[section]["trusted-ca-file"].replace("/conf", "prod")
+        assert Path(trusted).read_bytes() == Path("prod/ca", ca).read_bytes()
+    certificate = x509.load_pem_x509_certificate(Path("prod/a/tls.crt").read_bytes())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {str(each.value) for each in names} == {"h", "127.0.0.1", "::1"}  # h may resolve to 127.0.1.1
+
+
+def test_renewal_signs_no_certificate_of_another_ca(capsys):
+    for name in ("prod", "other"):
+        run(capsys, "cluster", "init", name, *MEMBERS)
+    Path("other/root").rename("prod/intruder")
+    before = Path("prod/intruder/tls.crt").read_bytes()
+    code, _, err = run(capsys, "cluster", "renew", "prod")
+    assert (code, "was not issued by" in err, Path("prod/intruder/tls.crt").read_bytes()) == (2, True, before)
+
+
+@pytest.mark.parametrize("endpoints", [["https://a.test", "http://b.test"], [], "https://a.test"])
+def test_a_folder_must_list_https_endpoints(capsys, endpoints):
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    Path("prod/root/client.json").write_text(json.dumps({"endpoints": endpoints, "namespace": ""}))
+    with pytest.raises(UsageError, match="list of https"):
+        coord.connect(Path("prod/root").absolute().as_uri())
 
 
 def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):

@@ -87,12 +87,13 @@ def _certificate(key: Any, hosts: Sequence[str], years: int) -> Any:
         builder.not_valid_before(now - timedelta(hours=1))  # allow for clock skew
         .not_valid_after(now + years * timedelta(days=365))
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([general_name(host) for host in hosts]), critical=False)
         .sign(key, SHA256())
     )
 
 
-def _general_name(host: str) -> Any:
+def general_name(host: str) -> Any:
+    """Return the entry for a host name or IP address in a certificate's alternative names."""
     from cryptography import x509
 
     try:
