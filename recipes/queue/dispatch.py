@@ -89,10 +89,13 @@ class Dispatcher:
     def _free_slots(self) -> int:
         return min(self._concurrency - len(self._held), 2 * self._concurrency - len(self.handlers))
 
+    def _has_slot(self) -> bool:
+        return self._free_slots() > 0
+
     async def _wait_for_slots(self) -> int:
         wait, listen = self._backend.wait_for, self._slot_freed.add
-        await wait(lambda: not self._held or self._free_slots() > 0, listen)
-        if not await wait(lambda: self._free_slots() > 0, listen, until=self._backend.now() + STUCK_SECONDS):
+        await wait(lambda: not self._held or self._has_slot(), listen)
+        if not self._has_slot() and not await wait(self._has_slot, listen, until=self._backend.now() + STUCK_SECONDS):
             text = f"all {len(self.handlers)} handlers of queue {self._queue!r} are stuck past their visibility_timeout"
             raise CoordError(text)
         return self._free_slots()
@@ -115,7 +118,8 @@ class Dispatcher:
         elif self._undecided.pop(job, False):
             self._decide(job, error)
         self.handlers.discard(job)
-        self._slot_freed.notify()
+        if self._has_slot():
+            self._slot_freed.notify()
 
     def _decide(self, job: Job, error: BaseException | None) -> None:
         if job.state is LeaseState.LOST and not isinstance(error, Exception):
