@@ -16,6 +16,7 @@ import coord
 from coord._client import background
 from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceeded
 from coord.recipes.queue import dispatch
+from coord.recipes.queue.claim import settle
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -246,7 +247,7 @@ def test_a_task_that_outlives_its_cancellation_is_replaced() -> None:
 def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch, recovers: bool
 ) -> None:
-    mail, failures, settle = client.queue("mail", visibility_timeout=1), list[object](), dispatch.settle
+    mail, failures = client.queue("mail", visibility_timeout=1), list[object]()
 
     async def unreachable(*args: Any) -> list[bool]:
         if len(failures) == 3 and recovers:
