@@ -8,13 +8,14 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, gaps, locks, memory, overload, profile, recipes, scale, server
+from benchmarks.suites import failover, gaps, locks, memory, overload, profile, queues, recipes, scale, server
 
 SUITES = {
     "server": server,
     "locks": locks,
     "overload": overload,
     "recipes": recipes,
+    "queues": queues,
     "failover": failover,
     "gaps": gaps,
     "scale": scale,

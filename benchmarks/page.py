@@ -64,6 +64,7 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "recipes": partial(versus_rows, other="PostgreSQL"),
     "overload": subject_rows,
     "profile": subject_rows,
+    "queues": subject_rows,
     "gaps": subject_rows,
     "gaps_rc1": subject_rows,
 }
