@@ -352,7 +352,7 @@ BATCH = Shape(producers=(1,), together=3, consumers=(1,), slots=3, work=0.0, exa
     "a batch acks by name",
     "acknowledgements that are sent together delete jobs that the worker has lost to another",
     "which .* took and stands in",
-    at_every_step("revoke", 1, replace(BATCH, together=4, consumers=(1, 1), slots=2, work=2.0, exact=False)),
+    at_every_step("revoke", 1, replace(BATCH, together=6, consumers=(1, 1), work=2.0, exact=False)),
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = Batcher._combine
