@@ -70,12 +70,13 @@ def _learn_commit(core: Core, index: int, term: int) -> bool:
     asked by a voter with a longer log. In etcd, such clusters stay leaderless; raft-rs has the same fix.
 
     Returns:
-        True if any campaign was aborted because a configuration change must be applied first.
+        True if the campaign was aborted because a configuration change must be applied first.
     """
     log = core.log
     if index > log.committed and log.matches(index, term):
         log.commit_to(index)
-        if log.has_unapplied_change():
+        # A follower has no campaign to abort, and cannot read its log while it installs a snapshot.
+        if core.role is not Role.FOLLOWER and log.has_unapplied_change():
             become_follower(core, core.term, 0)
             return True
     return False
@@ -110,6 +111,10 @@ def on_vote_request(core: Core, message: Message) -> None:
         commit = core.log.committed
         core.send(response, message.sender, reject=True, commit=commit, log_term=core.log.term(commit))
         if core.role is not Role.LEADER and message.sender in core.tracker.progress:
+            # A pre-vote leaves this member in its term, whose leader may lack the committed entries. `on_append` would
+            # acknowledge them to that leader, so enter the sender's term first.
+            if message.commit > commit and message.term - 1 > core.term:
+                become_follower(core, message.term - 1, 0)
             _learn_commit(core, message.commit, message.hint)
         return
     # A pre-vote is for the next term, not this member's current one. The response must carry that term, or the

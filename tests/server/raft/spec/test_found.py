@@ -40,21 +40,44 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     assert other.role is LEADER
 
 
+@pytest.mark.parametrize("term", [1, 5])
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_a_vote_request_reports_a_committed_promotion(pre_vote):
+def test_a_vote_request_reports_a_committed_promotion(pre_vote, term):
     """n1 is gone. n2 has the longest log, but does not know that n3 votes, so it waits for n1."""
     promotion = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 3)).encode())
     members = []
     for member, log, commit in ((2, [promotion, *entries(3, 1)], 1), (3, [promotion], 2)):
         storage = stored(ConfState((1, 2), (3,)), (1,))
         storage.append(log)
-        storage.set_hard_state(HardState(1, 1, commit))
+        storage.set_hard_state(HardState(term if member == 3 else 1, 1, commit))
         members.append(Member(member, storage=storage, pre_vote=pre_vote))
     group = Group(*members)
     group.settle()
     for member in (2, 3, 3, 2):
         group.campaign(member)
     assert group[2].role is LEADER
+
+
+def test_a_commit_index_from_a_pre_vote_is_not_acknowledged_to_an_earlier_leader():
+    """Figure 8 of the paper: entry 2 was committed in term 4, and n5, the leader of term 3, has another one there."""
+    member = Member(1, (1, 2, 3, 4, 5), (1, 2, 2), term=3, commit=1)
+    member.hear(Kind.PRE_VOTE, 2, 5, index=2, log_term=2, commit=2, hint=2)
+    assert member.commit == 2
+    assert not member.hear(Kind.APP, 5, 3, index=1, log_term=1, entries=entries(2, 3))
+
+
+def test_a_vote_request_reports_a_commit_index_while_a_snapshot_is_being_installed():
+    member = Member(1, (1, 2, 3), (1,))
+    member.tell(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
+    member.tell(Kind.APP, 2, 1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
+    member.hear(Kind.VOTE, 3, 2, index=10, log_term=1, commit=10, hint=1)
+    assert member.commit == 10
+
+
+def test_a_leader_takes_no_commit_index_from_a_vote_request():
+    member = Member(1, (1, 2, 3), (1,)).lead()
+    member.hear(Kind.PRE_VOTE, 2, 9, index=1, log_term=1, commit=1, hint=1)
+    assert (member.role, member.commit) == (LEADER, 0)
 
 
 def test_the_commit_index_of_a_different_log_is_not_taken_over():
