@@ -71,9 +71,9 @@ DEFECTS: Final = {
     "unchecked-quorum": Defect(healing, "_quorum_problem", lambda *_: "", "waited in vain", "autoscale"),
     "ready-as-learner": Defect(server, "wait_for_promotion", _do_not_wait, "waited in vain", "replace_in_turn"),
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
-    "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit"),
+    "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit", "slow_disk"),
     "acknowledgement-before-sync": Defect(
-        WalWriter, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
+        WalWriter, "persist", _persist_without_waiting, "members differ|were lost|writes are missing", "power_loss"
     ),
     "times-not-transferred": Defect(RevisionTimes, "adopt", lambda *_: None, "has different times"),
     "unknown-leader-ignored": Defect(
