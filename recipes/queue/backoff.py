@@ -35,7 +35,7 @@ class Backoff:
             self._option = _delay_function(option) if callable(option) else seconds(option, "backoff")
 
     def delay(self, attempts: int, error: BaseException | None) -> float:
-        """Return the seconds to wait after the given number of attempts. `error` is None after a `nack`."""
+        """Return the seconds to wait after the given number of attempts. `error` is None if nothing was raised."""
         if callable(self._option):
             try:
                 return seconds(call(self._option, attempts, error), "the result of backoff")

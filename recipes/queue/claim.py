@@ -47,36 +47,39 @@ class Claim:
 
     def nack(self, failure: JobFailure, delay: float | None) -> Settlement:
         """Return the settlement that records a failure. See `Requeuer.fail_ops`."""
-        return self._settlement(self.requeuer.nack_ops(self.entry, failure, delay))
+        return self._settlement(self.requeuer.nack_ops(self.entry, failure, delay), kills=delay is None)
 
     def interrupt(self) -> Settlement:
         """Return the settlement that requeues the job, and counts an interruption instead of an attempt."""
         entry = self.entry._replace(attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)
         return self._settlement(self.requeuer.return_ops(entry))
 
-    def _settlement(self, ops: tuple[Op, ...], *, deletes: bool = False) -> Settlement:
+    def _settlement(self, ops: tuple[Op, ...], *, deletes: bool = False, kills: bool = False) -> Settlement:
         ticket, keys = self.ownership.ticket, self.requeuer.keys
         request = Txn(
             (owns(ticket.key, self.ownership.fence),),
             (Delete(ticket.key), Delete(keys.taken_key(self.entry.job)), *ops),
-            (Get(keys.job_key(self.entry.job), keys_only=True),),
+            (Get((keys.dead if kills else keys.jobs) + self.entry.job.encode(), keys_only=True),),
         )
-        return Settlement(self, request, deletes)
+        return Settlement(self, request, deletes, kills)
 
 
 class Settlement(NamedTuple):
-    """The transaction that ends a claim, and whether it deletes the job."""
+    """The transaction that ends a claim, and whether it deletes the job or marks it as dead with attempts left."""
 
     claim: Claim
     request: Txn
     deletes: bool
+    kills: bool
 
     def was_applied(self, result: TxnResult) -> bool:
         """Return whether this request, or an earlier one whose response was lost, has settled the job."""
-        # If the claim is gone after a lost response, an ack has succeeded only if the content is gone too. A nack has
-        # succeeded either way, because a job without a claim is requeued.
-        repeated = self.deletes in self.claim.unconfirmed
-        return result.succeeded or (repeated and not (self.deletes and result.range(0).items))
+        if result.succeeded or self.deletes not in self.claim.unconfirmed:
+            return result.succeeded
+        # The claim is gone after a lost response. A job without a claim is requeued, so a plain nack has succeeded
+        # either way. An ack has succeeded only if the content is gone, and ``retry=False`` only if the job is dead.
+        found = bool(result.range(0).items)
+        return found if self.kills else not (self.deletes and found)
 
 
 async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bool]:

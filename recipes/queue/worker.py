@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from concurrent import futures
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -18,7 +19,7 @@ from coord._core.callables import async_call, call
 from coord._core.coroutines import run_blocking
 from coord._core.misuse import Checked
 from coord._core.signals import BeforeSigterm, exit_on_sigterm, terminating
-from coord._core.waiting import join, shielded
+from coord._core.waiting import join
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes.queue.dispatch import Dispatcher, Take
 
@@ -124,9 +125,8 @@ class Worker(_WorkerBase):
 
     def _serve(self, dispatcher: Dispatcher, inbox: SimpleQueue[Any]) -> None:
         for job in iter(inbox.get, None):
-            dispatcher.finish(
-                job, contextvars.copy_context().run(self._call, job)
-            )  # as in a task, nothing carries over
+            context = contextvars.copy_context()  # as in a task, nothing carries over
+            dispatcher.finish(job, context.run(self._call, job))
 
     def _call(self, job: Any) -> BaseException | None:
         try:
@@ -197,7 +197,8 @@ class AsyncWorker(_WorkerBase):
         try:
             await dispatcher.dispatch(start)
         finally:
-            await shielded(self._finish(dispatcher, settler, tasks, pool))  # a second stop must not cut this short
+            await self._finish(dispatcher, settler, tasks)
+            pool.shutdown(wait=False)
 
     async def _call(self, job: Any) -> BaseException | None:
         try:
@@ -210,17 +211,17 @@ class AsyncWorker(_WorkerBase):
             return error
         return None
 
-    async def _finish(
-        self, dispatcher: Dispatcher, settler: asyncio.Task[None], tasks: set[asyncio.Task[Any]], pool: futures.Executor
-    ) -> None:
+    async def _finish(self, dispatcher: Dispatcher, settler: asyncio.Task[None], tasks: set[asyncio.Task[Any]]) -> None:
+        """Wait until all jobs are settled. Neither a second stop nor the end of `asyncio.run` cuts this short."""
+
         def cancel() -> None:
             for task in tasks:
                 task.cancel("the worker was stopped")
 
         asyncio.get_running_loop().call_later(self._grace, cancel)
-        try:
-            await asyncio.wait([settler])
-            # `asyncio.run` cancels the settler along with the handlers, whose jobs must still be requeued.
-            await (dispatcher.settle() if settler.cancelled() else settler)
-        finally:
-            pool.shutdown(wait=False)
+        while not settler.done() or settler.cancelled():
+            if settler.cancelled():  # along with the handlers, whose jobs must still be requeued
+                settler = asyncio.create_task(dispatcher.settle())
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([settler])
+        settler.result()

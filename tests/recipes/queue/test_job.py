@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import socket
 import time
@@ -105,6 +106,16 @@ def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
             job.nack(retry=False, delay=1)
         job.nack(retry=False, reason="no such user")
     assert [(job.attempts, job.reason) for job in mail.dead()] == [(1, "no such user")]
+
+
+@pytest.mark.parametrize("applied", [True, False])
+def test_a_nack_without_retry_succeeds_only_if_the_job_is_dead(sandbox: Sandbox, applied: bool) -> None:
+    mail = mail_queue(sandbox, "x")
+    job = mail.take()
+    lose_responses(sandbox.clients[0], applied, then=lambda: sandbox.server.revoke(job.lease))
+    with contextlib.nullcontext() if applied else pytest.raises(JobLost):
+        job.nack(retry=False)
+    assert len(mail.dead()) == applied
 
 
 def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:

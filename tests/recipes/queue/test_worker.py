@@ -16,7 +16,7 @@ import coord
 from coord._client import background
 from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceeded
 from coord.recipes.queue import dispatch
-from coord.recipes.queue.claim import settle
+from coord.recipes.queue.claim import Settlement, settle
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -256,6 +256,7 @@ def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
         raise CallTimeout("the server did not respond")
 
     monkeypatch.setattr(dispatch, "settle", unreachable)
+    monkeypatch.setattr(dispatch, "LINGER_SECONDS", 0)  # the outage outlasts the visibility timeout
     mail.put("x")
     worker = mail.consume(lambda job: None, grace=PATIENCE if recovers else 0).start()
     until(lambda: failures, "the first acknowledgement has failed")
@@ -264,7 +265,31 @@ def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
     assert mail.depth().total == (not recovers)
 
 
-def test_jobs_are_requeued_when_the_event_loop_ends(client: coord.Client) -> None:
+def test_a_failure_that_a_full_store_refuses_does_not_affect_acknowledgements(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mail, send_batch, sent = client.queue("mail", max_attempts=1), dispatch.Dispatcher._send_batch, list[object]()
+
+    async def when_all_have_finished(self: dispatch.Dispatcher) -> None:
+        until(lambda: sent or len(self._decided) == 3, "all handlers have returned")
+        sent.append(self)
+        await send_batch(self)
+
+    async def full(batch: list[Settlement], deadline: float) -> list[bool]:
+        if not all(each.deletes for each in batch):
+            raise SpaceExceeded("full")
+        return await settle(batch, deadline)
+
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", when_all_have_finished)
+    monkeypatch.setattr(dispatch, "settle", full)
+    mail.put_many(["fine", "fail", "fine"])
+    mail.consume(misbehave, concurrency=3).start()
+    mail.join(PATIENCE)
+    assert [job.value for job in mail.dead()] == [b"fail"]
+
+
+@pytest.mark.parametrize("stopping", [False, True])
+def test_jobs_are_requeued_when_the_event_loop_ends(client: coord.Client, stopping: bool) -> None:
     async def main() -> coord.aio.Client:
         own, started = coord.aio.connect(client.endpoints[0]), asyncio.Event()
 
@@ -272,8 +297,10 @@ def test_jobs_are_requeued_when_the_event_loop_ends(client: coord.Client) -> Non
             started.set()
             await asyncio.sleep(PATIENCE)
 
-        own.queue("mail").consume(handle).start()
+        worker = own.queue("mail").consume(handle).start()
         await started.wait()
+        if stopping:  # as after a second Ctrl-C or SIGTERM
+            assert not await worker.stop(timeout=0.05)
         return own
 
     client.queue("mail").put("x")
