@@ -29,7 +29,7 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
 from coord._core.subtasks import calling_task, ended_itself
-from coord._core.waiting import Mailbox, OneShotEvent, join
+from coord._core.waiting import Listeners, Mailbox, OneShotEvent, join
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
 logger = logging.getLogger("coord.background")
@@ -355,14 +355,18 @@ class AsyncBackgroundTasks(_Tasks[AsyncBackgroundTask]):
 def health_listener(monitor: HealthMonitor, callback: Callable[[Health], Awaitable[object]]) -> TaskFunction:
     """Return a task that calls `callback` on each connection state change, in order."""
     events: deque[Health] = deque()
-    remove = monitor.listen(lambda: events.append(monitor.health))
+    queued = Listeners()  # a task that subscribed to the monitor during a change would not be woken for it
+
+    def enqueue() -> None:
+        events.append(monitor.health)
+        queued.notify()
+
+    remove = monitor.listen(enqueue)
 
     async def listen(backend: Backend) -> None:
         assert isinstance(backend, BackendBase)
         try:
-            while event := await backend._wait(
-                lambda: events.popleft() if events else None, monitor.listen, until=None
-            ):
+            while event := await backend._wait(lambda: events.popleft() if events else None, queued.add, until=None):
                 try:
                     await callback(event)
                 except BaseException as error:

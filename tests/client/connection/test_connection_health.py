@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from coord import Client, aio
+from coord._client.background import health_listener
 from coord._client.client import AsyncClient
 from coord._client.connection.health import SUSPENDED_SECONDS, HealthMonitor
 from coord._core.model import ConnectionState, Health
@@ -136,6 +137,24 @@ def test_a_listener_runs_in_a_thread_of_its_own(caplog: pytest.LogCaptureFixture
         suspend(client._history.monitor)
         assert events.empty()
     assert caplog.text.count("a health listener failed") == 2
+
+
+def test_a_listener_whose_thread_starts_during_a_change_is_called() -> None:
+    called = threading.Event()
+
+    async def listener(_: Health) -> None:
+        called.set()
+
+    def start_thread() -> None:
+        client._background(task, name="listener")
+        called.wait(0.1)  # lets the thread go to sleep before the change reaches its queue
+
+    with Client("127.0.0.1:1") as client:
+        monitor = client._history.monitor
+        monitor.listen(start_thread)
+        task = health_listener(monitor, listener)
+        monitor.answered(0, "a:1")
+        assert called.wait(PATIENCE)
 
 
 def until_ended(client: Any) -> None:
