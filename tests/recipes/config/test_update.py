@@ -24,7 +24,7 @@ from coord.ops import Delete, Put, Txn
 from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking.config.config import Config
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.config.history import ChangeMetadata, parse_entry, read_history
+from coord.recipes.config.history import ChangeMetadata, HistoryEntry, parse_entry, read_history
 from coord.recipes.config.state import ConfigChange
 from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
@@ -384,6 +384,12 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
         opened.update({"level": 2})
     for value in (b"[]", b'{"state":{"a":1},"changed":[],"author":""}', b'{"state":{},"changed":[],"author":5}'):
         assert parse_entry(KeyValue(b"k", value)) is None
+
+
+def test_a_rollout_in_an_old_history_entry_is_not_a_field() -> None:
+    entry = parse_entry(KeyValue(b"k", b'{"state":{"a/b":"1","/rollout":"{}"},"changed":[],"author":"","time":0}'))
+    assert entry is not None
+    assert entry == HistoryEntry(0, 0.0, "", (), {"a/b": "1"})
 
 
 @pytest.mark.parametrize("prefix", ["", "/", "coord", "coord/x", b"//"])
