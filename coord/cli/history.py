@@ -64,6 +64,8 @@ def history(
     """
     if follow and until is not None:
         raise click.UsageError("--follow cannot be combined with --until")
+    if since is not None and until is not None and since > until:
+        raise click.UsageError(f"--until ({format_time(until)}) is before --since ({format_time(since)})")
     with options.connect() as client:
         found = _replay(client, name, until if since is None else since, everything=everything)
         selected = found.select(since=since, until=until)

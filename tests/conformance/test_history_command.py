@@ -81,3 +81,10 @@ def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: d
     dated = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \S+"
     expected = rf"{dated}  .* released invoices$" if client.history().has_times else rf" - .* \[arrived {dated}\]$"
     assert re.search(expected, command.text.splitlines()[-1])
+
+
+def test_a_range_that_ends_before_it_begins_is_refused(environment: dict[str, str]) -> None:
+    """At 03:12, `--since 03:10 --until 03:15` ends yesterday, and "No events." would be wrong."""
+    with actors.coord("history", "--since=1h", "--until=2h", environment=environment) as command:
+        assert command.end(60) != 0
+    assert "is before --since" in command.text
