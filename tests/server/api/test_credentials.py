@@ -14,6 +14,7 @@ import pytest
 
 from coord._wire import lock_pb2, methods
 from coord._wire import rpc_pb2 as pb
+from coord._wire.extensions_pb2 import TimesRequest
 from coord._wire.statuses import Refused
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
@@ -173,6 +174,22 @@ def test_a_waiting_read_is_checked_if_authentication_is_enabled_meanwhile(monkey
         barrier.resolve(None)
         with pytest.raises(Refused, match="user name is empty"):
             await answer
+
+    run(scenario)
+
+
+def test_times_need_a_user_and_wait_on_a_member_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(bench: Bench) -> None:
+        await enable_users(bench)
+        route = bench.table.routes[methods.TIMES.path]
+        with pytest.raises(Refused, match="user name is empty"):
+            Authenticator(bench.replica, None, certificates=False).authorize(Context(FakeCall()), route, None)
+        barrier: Pending[None] = Pending()
+        monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
+        answer = route.handler(Context(FakeCall()), TimesRequest(first_revision=2, last_revision=2))
+        await bench.replica.propose_for(Identity("root"), put=pb.PutRequest(key=b"k"))
+        barrier.resolve(None)
+        assert (await answer).header.revision == 2
 
     run(scenario)
 

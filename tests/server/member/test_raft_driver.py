@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from coord.server.member import commands
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
+from coord.server.member.stamps import Stamper
 from coord.server.raft.configuration import ChangeKind, ConfChange
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Role, SnapshotMetadata
 from coord.server.raft.messages import Kind, Message
@@ -46,6 +48,16 @@ def test_entries_of_the_current_batch_are_not_truncated() -> None:
     raft.tick()
     raft.advance()
     assert raft._log.first_index() <= ready.committed[0].index
+
+
+def test_the_stamp_of_a_dropped_proposal_goes_to_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    raft = single_leader(SINGLE)
+    raft.stamper = Stamper(lambda: 1000.0, lambda _: True)
+    with monkeypatch.context() as patch:
+        patch.setattr("coord.server.raft.receiving.propose", lambda *_: False)
+        assert not raft.propose(b"dropped")
+    raft.propose(b"next")
+    assert raft.ready().entries[-1].data == b"next" + commands.encode_stamp(1000.0)
 
 
 def test_applied_entries_count_as_committed_after_a_restart() -> None:

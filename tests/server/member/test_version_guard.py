@@ -13,12 +13,13 @@ from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
 from coord.server.member import version_guard
 from coord.server.member.commands import KIND_VERSIONS
-from coord.server.member.stamps import Stamper
+from coord.server.member.stamps import TIMES_VERSION, Stamper
 from coord.server.peers.protocol import Introduction
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
-from coord.server.state.members import FOUNDING
+from coord.server.state.members import FOUNDING, Members
 from coord.server.storage.backend import FORMAT, Bucket
 from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.version import DATA_VERSION
 from tests.server.snapshot.test_interrupted_transfers import added, run
 
@@ -60,3 +61,15 @@ def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: 
         await member.stop()
 
     run(check)
+
+
+def test_entries_are_not_stamped_while_a_member_is_old_or_has_not_connected() -> None:
+    members, versions = Members(MemoryBackend()), dict[int, int]()
+    stamper = Stamper(lambda: 1000.0, version_guard.VersionGuard(1, members, versions.get, lambda: 1).all_support)
+    assert stamper.enabled  # asking commits the cluster to nothing
+    members.change(added(LEARNER))
+    assert not stamper.stamp(term=1)
+    versions[LEARNER] = TIMES_VERSION - 1
+    assert not stamper.stamp(term=2)
+    versions[LEARNER] = TIMES_VERSION
+    assert stamper.stamp(term=3)
