@@ -47,6 +47,9 @@ RECEIPT_TTL: Final = 10.0
 RECEIPT_IDLE_SECONDS: Final = 5.0
 CACHED_NAMES: Final = 1024
 
+SWAPS_BEFORE_LEASE: Final = 4
+"""How many swaps must fail before a client requests a long lease in order to append its change."""
+
 FOLD_AGAIN_EVERY: Final = 64  # changes; in case the caller whose turn it was has failed
 FOLD_SECONDS: Final = 1.0
 # etcd allows 128 operations in a transaction and a nested one combined.
@@ -246,7 +249,8 @@ class ChangeLog(ABC, Generic[S]):
             rewrite = before != stored or (stored is not None and _must_replace(current, period))
             read_first = not fresh and period != current and self._lacks_long_lease(period, now)
             if (after is not None and not read_first) or (fresh and rewrite):
-                change = None if describe is None or rewrite else describe(now)
+                swap_only = rewrite or (conflicts < SWAPS_BEFORE_LEASE and self._lacks_long_lease(period, now))
+                change = None if describe is None or swap_only else describe(now)
                 seen, outcome = await self._write(_Attempt(seen, now, period, Outcome(before, after), change), deadline)
                 if outcome is not None:
                     return outcome
@@ -295,8 +299,7 @@ class ChangeLog(ABC, Generic[S]):
     async def _send(self, attempt: _Attempt[S], receipt: Receipt, retrier: Retrier) -> Snapshot[S]:
         seen, period, count = attempt.seen, attempt.period, receipt.increment()
         writes = (count, Delete(self._changes, self._end)) if seen.changes else (count,)
-        bare = seen.swaps >= self.bare_after or self._lacks_long_lease(period, attempt.now)
-        if bare and period == seen.period and (base := self._base(attempt, 0)):
+        if seen.swaps >= self.bare_after and period == seen.period and (base := self._base(attempt, 0)):
             # If this fails, it counts as a copy of the complete request that was never executed.
             swap = Txn((receipt.unchanged, *self._unchanged(attempt)), (base, *writes))
             if response := await self._resolve(swap, retrier):

@@ -208,8 +208,8 @@ def test_clients_that_charge_an_existing_quota_request_no_lease(monkeypatch: pyt
     quotas = [Counter(sandbox.client(), "stock", period="30d") for _ in range(5)]
     assert [quota.add() for quota in quotas] == [1, 2, 3, 4, 5]
     quotas[1].set(20)  # after a conflict
-    assert [client.requests.count("grant") for client in sandbox.clients] == [1, 0, 0, 0, 0]
     assert [quotas[2].add(), Counter(sandbox.client(), "stock", period="30d").add()] == [21, 22]
+    assert [client.requests.count("grant") for client in sandbox.clients] == [1, 0, 0, 0, 0, 0]
     assert sandbox.server.keys(NUMBER) == [NUMBER]
 
 
