@@ -91,3 +91,13 @@ def test_the_key_of_a_rejected_caller_is_no_reason_to_skip(recipe: Recipe, same_
     caller.while_waiting += [partial(sandbox.clock.advance, 0.2)] * 40  # the lease is renewed in the meantime
     caller.while_waiting.append(lambda: sandbox.server.txn(Txn(then=tuple(map(Delete, keys)))))
     assert runs(recipe, caller)
+
+
+def test_a_duplicate_of_the_start_does_not_report_success(recipe: Recipe) -> None:
+    sandbox = Sandbox()
+    dead = sandbox.client()
+    holder = recipe(dead, "sync")
+    holder.__enter__()
+    sandbox.server.txn(dead.requests[-1])
+    dead.reachable = False
+    assert runs(recipe, sandbox.client())
