@@ -182,7 +182,7 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
         first.results.put(False)
         until(lambda: one.instances("orders"), "it is registered")
         [registered] = one.instances("orders")
-        lease = one.get(registered.key).lease
+        lease = until(lambda: one.get(registered.key), "it is stored").lease
         with other.serving("orders", "127.0.0.1:80", check=second, **options):
             assert not second.called.wait(0.3)
             old.close()
