@@ -7,6 +7,7 @@ import queue
 import signal
 import socket
 import threading
+from typing import Any
 
 import pytest
 
@@ -173,7 +174,7 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
 
 def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_available(port):
     first, second = Check(), Check()
-    options = {"drain": 0, "check_every": 60, "check_timeout": 60}
+    options: dict[str, Any] = {"drain": 0, "check_every": 60, "check_timeout": 60}
     with (
         coord.connect("memory://") as one,
         coord.connect(one.endpoints[0]) as other,
