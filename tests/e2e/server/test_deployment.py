@@ -41,7 +41,7 @@ def assignments(lines: list[str]) -> dict[str, str]:
 
 
 COPIED = {target: str(ROOT / source) for source, target in (line.split()[-2:] for line in instructions("COPY"))}
-ENTRYPOINT = [COPIED.get(word, word) for word in json.loads(*instructions("ENTRYPOINT"))]
+ENTRYPOINT = [COPIED.get(word, str(word)) for word in json.loads(*instructions("ENTRYPOINT"))]
 COMMAND = ENTRYPOINT + json.loads(*instructions("CMD"))
 VARIABLES = {name: value for name, value in assignments(instructions("ENV")).items() if name != "PATH"}
 HEALTH_CHECK = json.loads(instructions("HEALTHCHECK")[0].partition(" CMD ")[2])

@@ -18,7 +18,7 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 Recipe = Callable[[DirectBackend], Any]
 
-CONFLICTS: dict[str, tuple[Recipe, Recipe]] = {
+CONFLICTS: dict[str, tuple[Recipe, ...]] = {
     "lock": (lambda c: Lock(c, "b", timeout=0),) * 2,
     "the last of several locks": (lambda c: Lock(c, "b", timeout=0), lambda c: Locks(c, "a", "b", timeout=0)),
     "reader": (lambda c: RWLock(c, "b", timeout=0).write(), lambda c: RWLock(c, "b", timeout=0).read()),
