@@ -323,7 +323,7 @@ def test_a_child_reads_the_configuration_of_its_parent_without_a_server() -> Non
 import coord
 
 with coord.connect(endpoint, timeout=1) as client, client.config("away-config/") as config:
-    config.update({"workers": 2})
+    config.update({{"workers": 2}})
     os.kill({server.pid}, signal.SIGKILL)
 
     def look():
