@@ -1,3 +1,3 @@
 """The version of coord."""
 
-__version__ = "1.0.0rc2"
+__version__ = "1.0.0"
