@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import filecmp
 import functools
-import json
 import os
 import re
 import shutil
@@ -19,7 +18,6 @@ from pathlib import Path
 
 import nox
 from nox import Session
-from nox.command import CommandFailed
 
 nox.options.default_venv_backend = "none"
 nox.options.reuse_venv = "yes"
@@ -31,7 +29,6 @@ PYPROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 ALL_EXTRAS = ",".join(EXTRAS)
 BIN = Path(sys.executable).parent
-FLAKY = ROOT / "build" / "flaky.txt"
 
 COMPUTING, WAITING = "-n2", "-n4"  # more tests fit on two cores if they mostly wait for servers
 BUNDLED = "--servers=bundled"
@@ -62,22 +59,9 @@ def install(*group_names: str, extras: str = ALL_EXTRAS) -> None:
 
 
 def pytest(session: Session, *arguments: str, timeout: int = 300, env: dict[str, str] | None = None) -> None:
-    """Run tests. Up to four failures are repeated alone, since a busy machine can stall a process for a whole TTL."""
-    with tempfile.TemporaryDirectory() as cache:
-        command = ["python", "-m", "pytest", "-q", f"--timeout={timeout}", "--dist=worksteal", f"-ocache_dir={cache}"]
-        command += [*arguments, *session.posargs]
-        try:
-            session.run(*command, env=env)
-        except CommandFailed as failure:
-            last_failed = Path(cache, "v/cache/lastfailed")
-            failed = json.loads(last_failed.read_text()) if last_failed.exists() else {}
-            if failure.return_code != 1 or not 0 < len(failed) <= 4:
-                raise
-            session.run(*command, "--last-failed", "-n0", env=env)
-            session.warn(f"flaky: {', '.join(failed)}")
-            FLAKY.parent.mkdir(exist_ok=True)
-            with FLAKY.open("a") as file:
-                print(*failed, sep="\n", file=file)
+    """Run tests. Nothing is repeated here; see the marker `real_time` in pytest.ini."""
+    options = "-q", f"--timeout={timeout}", "--dist=worksteal", "--durations=5", "-pno:cacheprovider"
+    session.run("python", "-m", "pytest", *options, *arguments, *session.posargs, env=env)
 
 
 # --- make test
@@ -215,15 +199,15 @@ SUITES = {
     "console": (COMPUTING, f"{E2E}/console"),
     "installations": (COMPUTING, f"{E2E}/installations"),
     "slow": (WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/integrations", BUNDLED, "-m", "slow"),
-    "load": (COMPUTING, f"{E2E}/load", BUNDLED, "-m", "slow"),  # these would starve the other slow tests
+    "faults": (WAITING, f"{E2E}/matrix", BUNDLED, "-k", "holder-killed or server-restarted"),
     "cluster": (
         *(COMPUTING, "--servers=cluster"),
         *(f"tests/conformance/test_{name}.py" for name in ("lock", "election", "queue", "registry", "config")),
     ),
-    "etcd34": (WAITING, "tests/conformance", "--servers=etcd34"),
 }
 RELEASE_SUITES = {
-    "releases": (WAITING, "tests/conformance", "--servers=etcd36,etcd35"),
+    "releases": (WAITING, "tests/conformance", "--servers=etcd36,etcd35,etcd34"),
+    "load": (COMPUTING, f"{E2E}/load", BUNDLED, "-m", "slow"),
     "matrix": (WAITING, f"{E2E}/matrix"),
 }
 
@@ -251,7 +235,11 @@ def oldest(session: Session) -> None:
 
 
 # conda-forge's builds lack some functions of `os`.
-@nox.session(tags=["ci"], python=["3.12", "3.13", "3.14"], venv_backend="micromamba|uv")
+@nox.session(venv_backend="micromamba|uv")
+@nox.parametrize(
+    "python",
+    [nox.param("3.15", tags=["ci"]), *(nox.param(each, tags=["release"]) for each in ("3.12", "3.13", "3.14"))],
+)
 def pythons(session: Session) -> None:
     """Test what differs between Python versions, with the oldest allowed dependencies."""
     uv_install = str(BIN / "uv"), "pip", "install", "--quiet", f"--python={session.bin}/python"
@@ -262,6 +250,16 @@ def pythons(session: Session) -> None:
 
 
 @nox.session(tags=["ci"])
+def etcd_tests(session: Session) -> None:
+    """Run a selection of etcd's own tests, with this server in place of etcd."""
+    install("e2e")
+    session.run("python", "-m", "tests.e2e.etcd_suites", "--jobs=2", *session.posargs)
+
+
+# --- before a release
+
+
+@nox.session(tags=["release"])
 def windows(session: Session) -> None:
     """Run the portable tests on a Windows build of Python, under Wine."""
     install("test")
@@ -274,23 +272,12 @@ def windows(session: Session) -> None:
             session.run("tools/wine.sh", "--stop")
 
 
-@nox.session(tags=["ci"])
+@nox.session(tags=["release"])
 def macos(session: Session) -> None:
     """Run the portable tests on an imitation of macOS."""
     install("test")
     pytest(session, WAITING, "@tests/portable.txt", env={"PYTHONPATH": str(ROOT / "tools" / "macos")})
     pytest(session, f"{E2E}/portable/test_mixed.py", "-k", "macos", BUNDLED)
-
-
-@nox.session(tags=["ci"])
-def etcd_tests(session: Session) -> None:
-    """Run a selection of etcd's own tests, with this server in place of etcd."""
-    install("e2e")
-    FLAKY.parent.mkdir(exist_ok=True)
-    session.run("python", "-m", "tests.e2e.etcd_suites", "--jobs=2", f"--flaky={FLAKY}", *session.posargs)
-
-
-# --- before a release
 
 
 @nox.session(tags=["release"])

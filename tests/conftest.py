@@ -16,15 +16,12 @@ from coord._system.processes import HANGUP
 from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
 from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
+from tests.support.timing import TooSlow
 
 _prefixes = itertools.count()
 
 settings.register_profile("unhurried", deadline=None)  # a busy machine is slow but still correct
 settings.load_profile("unhurried")
-
-# The process key is written in the background, so it would race with every test that counts keys, revisions or
-# requests, or that drops the next response. Tests turn it on with the `process_keys` fixture.
-os.environ.setdefault("COORD_PROCESS_KEY", "0")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -66,11 +63,21 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the tests that need an etcd binary, which `make test` excludes."""
+    """Mark the tests that need an etcd binary, which `make test` excludes, and those that may be repeated."""
     for item in items:
         kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
         if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
             item.add_marker(pytest.mark.real_etcd)
+        if item.get_closest_marker("real_time"):
+            item.add_marker(pytest.mark.flaky(reruns=2, only_rerun=f"^{TooSlow.__name__}"))
+
+
+@pytest.hookimpl(tryfirst=True)  # before fixtures of any scope create clients
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("no_process_keys"):
+        os.environ["COORD_PROCESS_KEY"] = "0"
+    else:
+        os.environ.pop("COORD_PROCESS_KEY", None)
 
 
 def pytest_collection_finish() -> None:
@@ -139,12 +146,6 @@ def _forget_default_client() -> Iterator[None]:
         vars(sync)["_default"] = None
         sync.configured.clear()
         sync.publish()
-
-
-@pytest.fixture
-def process_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let clients and subprocesses that are created from now on write their process keys, as they do by default."""
-    monkeypatch.delenv("COORD_PROCESS_KEY", raising=False)
 
 
 @pytest.fixture

@@ -22,8 +22,6 @@ from tests.conftest import make_server
 from tests.support.servers import ServerProcess
 from tests.support.waiting import in_thread, until
 
-pytestmark = pytest.mark.usefixtures("process_keys")
-
 ME = f"{socket.gethostname()} (pid {os.getpid()})"
 
 

@@ -16,7 +16,7 @@ import coord
 from tests.e2e.support import actors
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("process_keys")]
+pytestmark = pytest.mark.process
 
 WORKER = """
 import coord, random, time

@@ -30,8 +30,15 @@ from tests.support.golang import BUILT, MODULES, NEWEST, ROOT, GoMissing, progra
 HOME = BUILT / "suites"
 SUITES = ("common", "e2e")
 LIMIT_S = 150
-REPEATED_MAX = 4
-"""Failed tests are retried once, since a busy machine can cause failures, unless more than this many failed."""
+REPEATED = {
+    "They change the members or the leader within deadlines of a few seconds.": (
+        "TestMember* TestCtlV3Member* TestCtlV3MoveLeader* TestV3LearnerMetricRecover TestEtcdMultiPeer"
+    ),
+    "They rely on leases or waits of one to three seconds.": (
+        "Test*Lease* TestCtlV3Elect TestCtlV3Lock* TestWatch TestGrpcProxyAutoSync"
+    ),
+}
+"""Tests that are repeated once if they fail, since a busy machine can cause that. Maps reasons to name patterns."""
 
 SELECTION = (
     *("TestAlarm", "TestAuthGracefulDisable", "TestAuthLeaseKeepAlive", "TestAuthTxn", "TestCompact"),
@@ -123,13 +130,11 @@ def main() -> int:
     names = options.names or (applicable if options.all else SELECTION)
     with ThreadPoolExecutor(options.jobs) as pool:
         results = dict(zip(names, pool.map(lambda name: _run(suites[name], name, sources), names), strict=True))
-    if not options.names and len(failed := _unexpected(results)) <= REPEATED_MAX:
-        for name in failed:
-            print(f"=== {name}: the end of its output, then once more, alone ===\n{_output(name)[-2000:]}")
+    for name in _unexpected(results):
+        print(f"=== {name}: the end of its output ===\n{_output(name)[-2000:]}")
+        if reason := _reason(REPEATED, name):
+            print(f"=== {name} is repeated alone. {reason} ===")
             results[name] = _run(suites[name], name, sources)
-            if results[name] == "passed":
-                with open(options.flaky, "a") as file:
-                    print(f"{suites[name]}/{name}", file=file)
     counts = {suite: Counter(word for name, word in results.items() if suites[name] == suite) for suite in SUITES}
     print("; ".join(f"{suite}: {_rate(count)}" for suite, count in counts.items() if count))
     return int(bool(_unexpected(results)))
@@ -141,7 +146,6 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--all", action="store_true", help="run every test that applies")
     parser.add_argument("--build", action="store_true", help="only build the tests")
     parser.add_argument("--jobs", type=int, default=int(os.environ.get("JOBS", "2")), help="tests at once")
-    parser.add_argument("--flaky", default=os.devnull, metavar="FILE", help="add tests that needed a second run")
     return parser.parse_args()
 
 

@@ -18,7 +18,6 @@ import pytest
 from tests.support.documents import DOCUMENTS, ROOT, check_programs
 
 
-@pytest.mark.usefixtures("process_keys")
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
     check_programs(path, [sys.executable, "-W", "error"], tmp_path)

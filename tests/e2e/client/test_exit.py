@@ -11,7 +11,7 @@ import pytest
 import coord
 from tests.support.servers import ROOT, ServerProcess
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("process_keys")]
+pytestmark = pytest.mark.process
 
 PROGRAM = """
 import multiprocessing.util, sys, threading, time

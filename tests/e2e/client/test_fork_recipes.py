@@ -13,7 +13,7 @@ from tests.conftest import make_server
 from tests.e2e.support.stage import FACES
 from tests.support.servers import ROOT, ServerProcess
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120), pytest.mark.usefixtures("process_keys")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from tests.e2e.support.actors import Actor
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120), pytest.mark.usefixtures("process_keys")]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 HOLDER = """
 import sys

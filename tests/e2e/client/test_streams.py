@@ -29,6 +29,7 @@ from tests.conftest import make_server
 from tests.support.backend_benches import no_threads_left
 from tests.support.servers import ETCD, ROOT, ServerProcess
 from tests.support.servers import Port as PortNumber
+from tests.support.timing import check_elapsed
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -87,6 +88,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
     assert client.session(2, timeout=SECONDS).lease != session.lease
 
 
+@pytest.mark.real_time("the claim must end with its session, not at a later timeout")
 def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
     backend = client._backend
     session = run_blocking(backend.session(2, deadline=None))
@@ -97,7 +99,7 @@ def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, c
     try:
         with pytest.raises(LeaseLost):
             run_blocking(backend.claim(ticket, request, deadline=None))
-        assert time.monotonic() - began < session.ttl + 1
+        check_elapsed(began, session.ttl + 1, "the claim")
     finally:
         etcd.resume()
 
@@ -138,14 +140,12 @@ def child(server: ServerProcess, namespace: bytes) -> Iterator[subprocess.Popen[
                 stream.close()
 
 
-def end(process: subprocess.Popen[str]) -> float:
-    """Let the child run to completion and return how many seconds it took to exit."""
+def end(process: subprocess.Popen[str]) -> None:
+    """Let the child run to completion."""
     assert process.stdin is not None
-    began = time.monotonic()
     process.stdin.write("\n")
     process.stdin.flush()
     assert process.wait(SECONDS) == 0
-    return time.monotonic() - began
 
 
 def test_a_process_that_forgets_to_close_takes_its_keys_along(
@@ -157,13 +157,16 @@ def test_a_process_that_forgets_to_close_takes_its_keys_along(
         assert other.get("held") is None
 
 
+@pytest.mark.real_time("exiting must not wait for the timeouts of its requests")
 def test_a_dead_server_does_not_keep_a_process_from_ending(prefix: bytes) -> None:
     with make_server(ETCD) as server:
         server.start()
         with child(server, prefix) as process:
             server.pause()
             try:
-                assert end(process) < 5
+                began = time.monotonic()
+                end(process)
+                check_elapsed(began, 5, "exiting")
             finally:
                 server.resume()
 
@@ -184,16 +187,17 @@ def test_a_dropped_client_takes_its_thread_and_leases_along(etcd: ServerProcess,
         until(lambda: not [t for t in threading.enumerate() if t.name.startswith("coord-")], "the threads end")
 
 
+@pytest.mark.real_time("closing must not use up its one second of grace")
 def test_closing_does_not_wait_longer_than_the_server_takes(etcd: ServerProcess, prefix: bytes) -> None:
-    async def main() -> float:
+    async def main() -> None:
         client = AsyncClient(etcd.endpoint, namespace=prefix)
         async with client.watch("w"):
             await client.session(30)
         began = time.monotonic()
         await client.close()
-        return time.monotonic() - began
+        check_elapsed(began, 0.9, "closing")
 
-    assert asyncio.run(main()) < 0.9
+    asyncio.run(main())
 
 
 # --- Ctrl-C
@@ -208,12 +212,13 @@ def interrupted(after: float = 0.3) -> Iterator[None]:
     try:
         with pytest.raises(KeyboardInterrupt):
             yield
-        assert time.monotonic() - began < after + 2
+        check_elapsed(began, after + 2, "the interrupted call")
     finally:
         timer.cancel()
         timer.join()
 
 
+@pytest.mark.real_time("Ctrl-C must not wait for the timeout of the request")
 def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
     etcd: ServerProcess, client: Client, other: Client
 ) -> None:

@@ -29,7 +29,7 @@ REFRESH = {"X-Refresh": "1"}
 
 
 @pytest.fixture
-def store(fresh_server, process_keys) -> Iterator[coord.Client]:
+def store(fresh_server) -> Iterator[coord.Client]:
     with coord.connect(fresh_server().endpoint) as client:
         yield client
 

@@ -10,7 +10,7 @@ from tests.e2e.matrix.stories import STORIES
 from tests.e2e.matrix.story import cast
 from tests.support.servers import ServerProcess
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("process_keys")]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_matrix(

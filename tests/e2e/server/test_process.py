@@ -22,6 +22,7 @@ from coord._client.local_server import LocalServer
 from coord._wire import methods, rpc_pb2
 from coord.server.run.local_cluster import LocalCluster
 from tests.support.servers import ROOT, Port, ServerFailed, ServerProcess
+from tests.support.timing import check_elapsed
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -111,6 +112,7 @@ def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path)
     assert [line["level"] for line in lines_of((tmp_path / "log").read_text())] == ["warn"], "the advice to set a name"
 
 
+@pytest.mark.real_time("an idle watch must not use up the grace period for proposals")
 def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(server: ServerProcess) -> None:
     server.start()
     requests = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
@@ -126,7 +128,7 @@ def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(se
         assert created.created
         started = time.monotonic()
         assert server.stop() == -signal.SIGTERM
-        assert time.monotonic() - started < 5.0, "an idle watch must not use up the grace for proposals"
+        check_elapsed(started, 5.0, "stopping")
         with pytest.raises(grpc.RpcError) as ended:
             next(stream)
         done.set()

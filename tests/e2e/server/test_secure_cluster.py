@@ -24,7 +24,7 @@ from tests.support.etcdctl import etcdctl
 from tests.support.servers import command
 from tests.support.waiting import PATIENCE
 
-pytestmark = [pytest.mark.process, pytest.mark.usefixtures("process_keys")]
+pytestmark = pytest.mark.process
 
 TIMEOUT = f"--command-timeout={PATIENCE}"
 
