@@ -8,6 +8,7 @@ no matter how many are idle. The others only check now and then that the first o
 from __future__ import annotations
 
 import logging
+from asyncio import CancelledError
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -88,6 +89,9 @@ class Consumer:
         except BaseException:
             try:
                 await self._undo_claims(cursor.pending)
+            except CancelledError:  # a second stop, such as the end of `asyncio.run` after SIGTERM
+                await self._undo_claims(cursor.pending)
+                raise
             finally:
                 await self._backend.withdraw(*cursor.pending)
             raise

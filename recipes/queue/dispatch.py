@@ -113,7 +113,7 @@ class Dispatcher:
 
     def finish(self, job: Job, error: BaseException | None) -> None:
         """Record that a handler has returned, or raised `error`. That is ignored if its job has timed out."""
-        if _expiry(job) <= self._backend.now():
+        if job._expires_at <= self._backend.now():
             self._time_out(job)
         elif self._undecided.pop(job, False):
             self._decide(job, error)
@@ -133,17 +133,20 @@ class Dispatcher:
         if job.state in ENDED:
             self._free(job)
         else:
-            self._submit(job, job._outcome(error))
+            self._submit(job, error)
 
     def _time_out(self, job: Job) -> None:
         if self._undecided.pop(job, False):
             job._mark_lost()
-            error = TimeoutError("the job exceeded its visibility_timeout")
-            logger.error("attempt %d of job %r in queue %r failed: %s", job.attempts, job.id, self._queue, error)
-            self._submit(job, job._outcome(error))
+            logger.error("job %r in queue %r exceeded its visibility_timeout", job.id, self._queue)
+            if job._released:  # its handler has called `ack` or `nack`, but still occupies a slot
+                job._end_block()
+                self._free(job)
+            else:
+                self._submit(job, TimeoutError("the job exceeded its visibility_timeout"))
 
-    def _submit(self, job: Job, settlement: Settlement) -> None:
-        self._decided[job] = settlement
+    def _submit(self, job: Job, error: BaseException | None) -> None:
+        self._decided[job] = job._outcome(error)
         self._job_changed.notify()
 
     def _free(self, job: Job) -> None:
@@ -162,7 +165,7 @@ class Dispatcher:
         with suppress(ClosedError):
             while not self._is_done():
                 for job in tuple(self._undecided):
-                    if _expiry(job) <= self._backend.now():
+                    if job._expires_at <= self._backend.now():
                         self._time_out(job)
                 await (self._send_batch() if self._decided else self._wait_for_outcome())
 
@@ -170,7 +173,7 @@ class Dispatcher:
         return self._give_up_at != math.inf and not self._held
 
     def _next_expiry(self) -> float:
-        return min(map(_expiry, tuple(self._undecided)), default=math.inf)
+        return min([job._expires_at for job in tuple(self._undecided)], default=math.inf)
 
     async def _wait_for_outcome(self) -> None:
         until = self._next_expiry()
@@ -185,6 +188,7 @@ class Dispatcher:
         decided, now = self._decided.copy(), self._backend.now()
         oldest, like = next(iter(decided.items()))
         jobs = [job for job, each in decided.items() if (job.lease, each.deletes) == (oldest.lease, like.deletes)]
+        del jobs[like.claim.requeuer.batcher.limit :]  # if a second request failed, the first results would be lost
         deadline = min(now + ATTEMPT_SECONDS, max(self._give_up_at, now + LAST_ATTEMPT_SECONDS))
         reason: object = "it was lost"
         try:
@@ -201,8 +205,3 @@ class Dispatcher:
             elif not job._loss_cause:  # a handler that has timed out keeps getting `JobLost`
                 job._settled(decided[job])
             self._free(job)
-
-
-def _expiry(job: Job) -> float:
-    """Return when a job times out. One that its handler has acknowledged never does."""
-    return math.inf if job._released else job._expires_at

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal
 
@@ -47,6 +47,7 @@ class JobBase(GuardBase, Generic[ItemT]):
     _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
     _on_extend: Callable[[], None] | None = None  # wakes the worker that enforces the visibility timeout
+    _nack_pending = False  # `nack` was called, but its coroutine has not started
 
     def __init__(
         self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
@@ -99,6 +100,11 @@ class JobBase(GuardBase, Generic[ItemT]):
         wait = None if not retry else self._backoff(None) if delay is None else seconds(delay, "delay")
         await self._settle(self._claim.nack(new_failure(self.attempts, reason), wait), timeout)
 
+    def _check_awaited(self) -> None:
+        """Refuse to acknowledge a job that its consumer meant to reject."""
+        if self._nack_pending:
+            raise UsageError("job.nack() was not awaited; in a thread, raise an exception instead")
+
     def _backoff(self, error: BaseException | None) -> float:
         return self._claim.requeuer.backoff.delay(self.attempts, error)
 
@@ -124,6 +130,7 @@ class JobBase(GuardBase, Generic[ItemT]):
         """Acknowledge the job, or requeue it if the block raised. Either way it is no longer held afterwards."""
         try:
             if error is None and self.state not in ENDED:
+                self._check_awaited()
                 await self._ack(DEFAULT)
             elif error is not None and self.state not in ENDED:
                 with contextlib.suppress(CoordError):  # prefer the block's exception; releasing also requeues
@@ -160,9 +167,9 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
         """
         await run_async(self._ack(timeout))
 
-    async def nack(
+    def nack(
         self, *, delay: Duration | None = None, reason: str = "rejected", retry: bool = True, timeout: Timeout = DEFAULT
-    ) -> None:
+    ) -> Coroutine[Any, Any, None]:
         """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
@@ -175,4 +182,10 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
             JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.
             UsageError: If `delay` is invalid, or is combined with ``retry=False``.
         """
-        await run_async(self._nack(delay, reason, timeout, retry=retry))
+
+        async def send() -> None:
+            self._nack_pending = False
+            await run_async(self._nack(delay, reason, timeout, retry=retry))
+
+        self._nack_pending = True
+        return send()

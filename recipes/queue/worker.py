@@ -205,6 +205,7 @@ class AsyncWorker(_WorkerBase):
             job.check()
             self._decode(job)
             await async_call(self._handler, job)
+            job._check_awaited()
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - a SystemExit that left this task would stop the event loop

@@ -52,4 +52,10 @@ class Job(JobBase[ItemT], Guard):
             JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.
             UsageError: If `delay` is invalid, or is combined with ``retry=False``.
         """
-        run_blocking(self._nack(delay, reason, timeout, retry=retry))
+
+        def send() -> None:
+            self._nack_pending = False
+            run_blocking(self._nack(delay, reason, timeout, retry=retry))
+
+        self._nack_pending = True
+        return send()

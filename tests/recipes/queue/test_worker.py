@@ -15,7 +15,10 @@ import pytest
 import coord
 from coord._client import background
 from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceeded
+from coord.ops import Txn
+from coord.recipes._base.retry import Retrier
 from coord.recipes.queue import dispatch
+from coord.recipes.queue.batch import Batcher
 from coord.recipes.queue.claim import Settlement, settle
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -38,6 +41,12 @@ async def async_misbehave(job: Any) -> None:
     if job.item == "cancel":
         raise asyncio.CancelledError
     misbehave(job)
+
+
+def expire(job: Any) -> None:
+    """Let the visibility timeout of a job pass."""
+    job._expires_at = 0.0
+    job._on_extend()
 
 
 def test_a_worker_outlives_its_handlers_failures(client: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -243,6 +252,84 @@ def test_a_task_that_outlives_its_cancellation_is_replaced() -> None:
     asyncio.run(main())
 
 
+def test_a_handler_that_hangs_after_its_own_ack_times_out(client: coord.Client) -> None:
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout="1h")
+
+    def handle(job: coord.Job) -> None:
+        if job.item == "hangs":
+            job.ack()
+            expire(job)
+            go_on.wait(2 * PATIENCE)
+
+    mail.put_many(["hangs", "fine"])
+    worker = mail.consume(handle).start()
+    try:
+        mail.join(PATIENCE)
+        assert worker.stop(timeout=PATIENCE)
+    finally:
+        go_on.set()
+
+
+def test_a_coroutine_that_hangs_after_its_own_nack_is_cancelled() -> None:
+    async def main() -> None:
+        cancelled = asyncio.Event()
+
+        async def handle(job: coord.aio.Job) -> None:
+            await job.nack(retry=False, reason="invalid")
+            expire(job)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", visibility_timeout="1h")
+            await mail.put("x")
+            mail.consume(handle, grace=0).start()
+            await asyncio.wait_for(cancelled.wait(), PATIENCE)
+            assert [job.reason for job in await mail.dead()] == ["invalid"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_nack_that_is_not_awaited_fails_the_attempt() -> None:
+    async def handle(job: coord.aio.Job) -> None:
+        if job.item == "wrong":
+            await asyncio.to_thread(lambda: (job.nack(), None)[1])
+        else:
+            await asyncio.to_thread(asyncio.run_coroutine_threadsafe(job.nack(), asyncio.get_running_loop()).result)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put_many(["wrong", "wrong", "right"])
+            with pytest.raises(coord.UsageError, match="not awaited"):
+                async with mail.take() as job:
+                    await handle(job)
+            mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            _, wrong, right = await mail.dead()
+            assert ("not awaited" in wrong.reason, right.reason) == (True, "rejected")
+
+    asyncio.run(main())
+
+
+def test_an_exception_that_cannot_be_formatted_fails_only_its_attempt(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def broken(*_: object) -> None:
+        raise KeyError("__notes__")
+
+    mail = client.queue("mail", max_attempts=1)
+    mail.put_many(["fail", "fine"])
+    with monkeypatch.context() as patch:
+        patch.setattr("traceback.TracebackException.from_exception", broken)
+        mail.consume(misbehave).start()
+        mail.join(PATIENCE)
+    assert [job.reason for job in mail.dead()] == ["KeyError"]
+
+
 @pytest.mark.parametrize("recovers", [True, False])
 def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch, recovers: bool
@@ -286,6 +373,54 @@ def test_a_failure_that_a_full_store_refuses_does_not_affect_acknowledgements(
     mail.consume(misbehave, concurrency=3).start()
     mail.join(PATIENCE)
     assert [job.value for job in mail.dead()] == [b"fail"]
+
+
+def test_an_outage_between_two_requests_loses_no_job(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    mail, send_batch, sent = client.queue("mail"), dispatch.Dispatcher._send_batch, list[object]()
+    resolve = Retrier.resolve
+
+    async def when_all_have_finished(self: dispatch.Dispatcher) -> None:
+        until(lambda: sent or len(self._decided) == 4, "all handlers have returned")
+        await send_batch(self)
+
+    async def second_fails(self: Retrier, request: Txn) -> Any:
+        sent.append(request)
+        if len(sent) == 2:
+            raise CallTimeout("the server is unreachable")
+        return await resolve(self, request)
+
+    mail.put_many(range(4))
+    mail._head.batcher.limit = 2
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", when_all_have_finished)
+    monkeypatch.setattr(Retrier, "resolve", second_fails)
+    worker = mail.consume(lambda job: None, concurrency=4).start()
+    mail.join(PATIENCE)
+    assert worker.stop(timeout=PATIENCE)
+    assert "may not be stored" not in caplog.text
+
+
+def test_a_second_stop_during_a_claim_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail, commit, calls = client.queue("mail"), Batcher.commit, list[object]()
+
+            async def stopped_twice(*args: Any) -> Any:
+                calls.append(args)
+                results = None if len(calls) == 2 else await commit(*args)
+                if len(calls) <= 2:  # after the claim was applied, and before it is undone
+                    worker.end()
+                    await asyncio.sleep(PATIENCE)
+                return results
+
+            await mail.put("x")
+            monkeypatch.setattr(Batcher, "commit", stopped_twice)
+            worker: Any = mail.consume(async_misbehave).start()
+            await worker.wait(timeout=PATIENCE)
+            assert [job.attempts for job in (await mail.waiting()).jobs] == [0]
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize("stopping", [False, True])
