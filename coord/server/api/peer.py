@@ -134,13 +134,13 @@ class PeerService:
 
     def _receive(self, sender: int, payloads: list[bytes]) -> None:
         members, messages = self._replica.state.members, list(map(decode_message, payloads))
-        if members.get(sender) is not None:
-            self._network.receive(messages)
-        elif members.is_removed(sender):
+        if members.is_removed(sender):
             # The peer learns of its removal when it reconnects. The other members no longer send it entries.
             raise Refused(REMOVED)
-        else:
+        if members.get(sender) is None:
             self._network.receive_from_unknown(sender, messages)
+        elif messages:
+            self._network.receive(messages)
 
     def lease_renew(self, ctx: Context, request: RenewRequest) -> Reply:
         """Renew leases on behalf of another member's clients.

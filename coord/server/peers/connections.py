@@ -189,7 +189,7 @@ class IncomingConnection:
                 if size:
                     payloads.append(bytes(buffer[body:start]))
             del buffer[:start]
-            if payloads:
+            if start:  # also for a mere ping: a learner may send nothing else, and must still learn of its removal
                 self._receive(payloads)
         except Exception as error:  # noqa: BLE001 - raised by `serve`
             self._failure.set_exception(error)

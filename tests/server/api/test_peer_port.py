@@ -195,6 +195,22 @@ def test_a_supplied_address_gets_responses_and_nothing_else(tmp_path: Path, move
     asyncio.run(check())
 
 
+def test_a_removed_member_is_disconnected_even_if_it_only_responds_to_pings(tmp_path: Path) -> None:
+    """A learner never campaigns, so it would keep waiting for its promotion."""
+
+    async def check() -> None:
+        async with target(tmp_path, alone=True) as it:
+            learner = Member(ID=STRANGER, isLearner=True)
+            await it.member.replica.propose_change(MembershipChange(kind=MembershipChange.ADD, member=learner))
+            async with it.dial(it.metadata()) as (reader, writer, _), asyncio.timeout(30):
+                await it.member.replica.propose_change(MembershipChange(kind=MembershipChange.REMOVE, member=learner))
+                with suppress(ConnectionError):
+                    while await reader.read(1):
+                        writer.write(frame(b""))
+
+    asyncio.run(check())
+
+
 def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -> None:
     async def check() -> None:
         async with target(tmp_path, alone=False) as it, listener() as supplied:
