@@ -10,8 +10,9 @@ import pytest
 
 from coord._wire.rpc_pb2 import Member
 from coord._wire.statuses import Refused
-from coord.server.member.healing import Healing
+from coord.server.member.healing import Healing, wait_for_promotion
 from coord.server.peers.peer_pb2 import MembersResponse, Newcomer
+from coord.server.state.entry_pb2 import MembershipChange
 from coord.server.state.members import Members
 from coord.server.storage.memory_backend import MemoryBackend
 
@@ -27,6 +28,7 @@ class Leader:
             self.members.put(Member(ID=number, name=f"m{number}", peerURLs=[f"http://m{number}:1"]))
         self.connected = {*range(1, connected + 1)}
         replica = Mock(wait_linearizable=AsyncMock(), propose_change=AsyncMock(side_effect=self.members.change))
+        self.replica = replica
         replica.state.members, replica.environment.monotonic = self.members, float
         network = Mock(connected=lambda member: member in self.connected)
         network.dialer.call = AsyncMock(return_value=MembersResponse(newcomer={"member": {"ID": NEW}}))
@@ -53,6 +55,29 @@ def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, needed
     assert not leader.promotes()
     leader.connected.add(needed)
     assert leader.promotes()
+
+
+def test_a_promotion_counts_the_voters_that_an_earlier_leader_added() -> None:
+    leader = Leader(2, connected=2)
+    leader.admit("new", join=True)
+    leader.replica.wait_linearizable.side_effect = lambda: leader.members.put(Member(ID=3))
+    assert not leader.promotes()
+
+
+@pytest.mark.parametrize(("kind", "ready"), [(MembershipChange.PROMOTE, True), (MembershipChange.REMOVE, False)])
+def test_a_learner_is_ready_when_it_is_promoted_but_not_when_it_is_removed(kind: Any, ready: bool) -> None:
+    leader = Leader(3, connected=3)
+    leader.admit("new", join=True)
+    leader.replica.identity.member_id = NEW
+
+    async def is_ready() -> bool:
+        waiting = asyncio.create_task(wait_for_promotion(leader.replica, Mock()))
+        await asyncio.sleep(0)  # it has checked once
+        return waiting.done()
+
+    assert not asyncio.run(is_ready())
+    leader.members.change(MembershipChange(kind=kind, member=Member(ID=NEW)))
+    assert asyncio.run(is_ready()) == ready
 
 
 def test_a_sole_voter_can_grow() -> None:

@@ -193,13 +193,24 @@ class Rules:
             raise Violation(f"{member} speaks of term {term}, its disk of {disk.hard_state.term}: {message}")
         if message.kind is Kind.APP_RESP:
             # In a later term its log may have changed already. The leader then ignores the response.
-            if not message.reject and term == member.term and message.index > disk.last_index():
-                raise Violation(f"{member} acknowledges {message.index}, its disk ends at {disk.last_index()}")
+            if not message.reject and term == member.term:
+                self._check_acknowledgement(member, message)
         elif not message.reject:
             candidate = message.to if message.kind is Kind.VOTE_RESP else member.id
             other = self._votes.setdefault((member.id, term), candidate)
             if other != candidate:
                 raise Violation(f"{member} votes for {candidate} in term {term}, and voted for {other}")
+
+    def _check_acknowledgement(self, member: Member, message: Message) -> None:
+        """Check that the entry is on disk, and is the leader's. Committed ones are acknowledged without comparison."""
+        index, log, leader = message.index, member.core.log, self._simulation.members.get(message.to)
+        if index > member.disk.last_index():
+            raise Violation(f"{member} acknowledges {index}, its disk ends at {member.disk.last_index()}")
+        if leader is None or leader.leading != message.term:
+            return
+        theirs = leader.core.log
+        if index >= max(log.first_index, theirs.first_index) and not theirs.matches(index, log.term(index)):
+            raise Violation(f"{member} acknowledges {index} of term {log.term(index)}, which {leader} does not have")
 
     def _check_entries(self, member: Member, before: int, entries: list[Entry]) -> None:
         """Check that `entries`, which follow an entry of term `before`, are the same in every log."""

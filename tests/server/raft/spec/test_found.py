@@ -80,6 +80,20 @@ def test_a_leader_takes_no_commit_index_from_a_vote_request():
     assert (member.role, member.commit) == (LEADER, 0)
 
 
+def test_a_stranger_changes_neither_the_commit_index_nor_the_term_with_a_pre_vote():
+    member = Member(1, (1, 2, 3), (1, 1))
+    member.hear(Kind.PRE_VOTE, 9, 9, index=1, log_term=1, commit=1, hint=1)
+    assert (member.term, member.commit) == (1, 0)
+
+
+def test_a_vote_request_reports_only_what_is_committed():
+    member = Member(1, (1, 2), (1, 2, 3), commit=2)
+    member.work()
+    member.node.campaign()
+    (request,) = member.work()
+    assert (request.commit, request.hint) == (2, 2)
+
+
 def test_the_commit_index_of_a_different_log_is_not_taken_over():
     member = Member(1, (1, 2, 3), (1, 1))
     member.node.campaign()
