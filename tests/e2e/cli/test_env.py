@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -87,6 +88,21 @@ def test_a_signal_during_a_restart_ends_it(
         actor.signal(number)
         assert actor.end() == number, actor.text
         assert "db2" not in actor.text
+
+
+def test_a_change_does_not_signal_a_command_that_is_stopping(
+    server: ServerProcess, prefix: bytes, client: coord.Client
+) -> None:
+    client.put("/app/db/url", "db1")
+    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
+    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as actor:
+        actor.wait_for("db1")
+        actor.signal(signal.SIGTERM)
+        actor.wait_for("stopping")
+        client.put("/app/db/url", "db2")
+        threading.Event().wait(0.5)  # time for a second SIGTERM, which many programs take as an order to abort
+        actor.signal(signal.SIGQUIT)
+        assert actor.end() == signal.SIGQUIT, actor.text
 
 
 def test_a_command_that_does_not_exist(server: ServerProcess) -> None:

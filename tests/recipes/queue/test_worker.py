@@ -401,6 +401,53 @@ def test_an_outage_between_two_requests_loses_no_job(
     assert "may not be stored" not in caplog.text
 
 
+def test_a_job_of_a_lost_lease_does_not_affect_later_jobs(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mail, sent, seen = client.queue("mail"), list[Settlement](), list[str]()
+    send_batch = dispatch.Dispatcher._send_batch
+
+    async def after_a_loss(self: dispatch.Dispatcher) -> None:
+        if not sent:
+            sent.extend(self._decided.values())
+            lost: Any = sent[0].claim.ownership.ticket.session
+            lost.mark_lost("expired")
+            mail.put("second")
+            until(lambda: len(self._decided) == 2, "a job of the next lease has finished")
+        await send_batch(self)
+
+    async def unreachable_for_the_lost_lease(batch: list[Settlement], deadline: float) -> list[bool]:
+        if batch[0] is sent[0]:
+            raise CallTimeout("the server is unreachable")
+        return await settle(batch, deadline)
+
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", after_a_loss)
+    monkeypatch.setattr(dispatch, "settle", unreachable_for_the_lost_lease)
+    mail.put("first")
+    mail.consume(lambda job: seen.append(job.item), concurrency=2, grace=0).start()
+    mail.join(PATIENCE)
+    assert sorted(seen) == ["first", "first", "second"]
+
+
+def test_jobs_that_fail_together_keep_their_positions() -> None:
+    seen = list[int]()
+
+    async def handle(job: coord.aio.Job) -> None:
+        seen.append(job.item)
+        if job.item < 2 and job.attempts == 1:
+            raise KeyError
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", backoff=0)
+            await mail.put_many(range(4))
+            mail.consume(handle, concurrency=2).start()
+            await mail.join(PATIENCE)
+
+    asyncio.run(main())
+    assert seen == [0, 1, 0, 1, 2, 3]
+
+
 def test_a_second_stop_during_a_claim_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
