@@ -63,6 +63,7 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
             # Otherwise the next caller would wait for this grant until its own timeout, and fail in the same way.
             lease.requested_at = -math.inf
             raise
+        leases[expiry] = lease  # If grants are slow, callers are waiting for a later one by now, and would never stop.
         return lease.id
 
 

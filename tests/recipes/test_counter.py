@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 
 from coord._core.coroutines import run_blocking
+from coord._core.shared_leases import GRANT_WAIT_SECONDS, shared_lease
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds, UsageError
 from coord.ops import Get
 from coord.recipes._base.change_log import CACHED_NAMES
@@ -213,11 +216,38 @@ def test_clients_that_charge_an_existing_quota_request_no_lease(monkeypatch: pyt
     assert sandbox.server.keys(NUMBER) == [NUMBER]
 
 
+def test_an_appended_change_expires_with_its_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    sandbox = place_with_wall_clock(monkeypatch)
+    one, two = (Counter(sandbox.client(), "stock", period=30) for _ in range(2))
+    assert [one.add(), two.add(), one.add(), two.add()] == [1, 2, 3, 4]
+    keys = sandbox.server.range(Get(NUMBER, NUMBER + b"$")).items
+    assert len(keys) > 1
+    assert all(item.lease for item in keys)
+
+
 def test_a_failed_request_for_a_lease_does_not_delay_the_next_one() -> None:
     client = Sandbox().client()
     Counter(client, "other").add()  # creates the client's receipt
     client.failures = [CallTimeout("late")]
     assert Counter(client, "stock", period=30).add(timeout=0.3) == 1
+
+
+def test_a_slow_request_for_a_lease_serves_those_who_wait_for_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    grant = client.grant
+
+    async def slow(ttl: float, *, deadline: float | None) -> int:
+        await asyncio.sleep(0)
+        return await grant(ttl, deadline=deadline)
+
+    monkeypatch.setattr(client, "grant", slow)
+    first, second, third = (shared_lease(client, (NUMBER,), 86400, None) for _ in range(3))
+    with closing(second):
+        first.send(None)
+        sandbox.clock.advance(GRANT_WAIT_SECONDS + 1)
+        second.send(None)
+        assert run_blocking(first) == run_blocking(third)
 
 
 def test_late_copies_of_all_requests_of_an_addition_are_not_applied() -> None:
