@@ -13,6 +13,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
@@ -138,10 +139,14 @@ class KeeperThread:
         if first is not threading.current_thread():
             first.join()
             return
-        stop_listening = self._history.on_lost(self._on_cluster_reset)
-        stop_checking = self._history.monitor.reconnected.add(self.keeper.check_keys)
-        sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
+        cleanup = ExitStack()
         try:
+            cleanup.callback(self.ended.fire)
+            cleanup.callback(_threads.discard, self)
+            sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
+            cleanup.callback(sender.close)
+            cleanup.callback(self._history.on_lost(self._on_cluster_reset))
+            cleanup.callback(self._history.monitor.reconnected.add(self.keeper.check_keys))
             while not self.keeper.closed:
                 for request in self.keeper.poll(clock.now()):
                     done = partial(self._on_done, request)
@@ -154,15 +159,11 @@ class KeeperThread:
             self.keeper.fail(error)
             raise
         finally:
-            self._closing = True
-            self.keeper.close(clock.now())
-            self.keeper.lose_all("closed")
-            self.keeper.poll(clock.now())  # runs the callbacks of the lost sessions
-            stop_listening()
-            stop_checking()
-            sender.close()
-            _threads.discard(self)
-            self.ended.fire()
+            with cleanup:  # also if the keeper fails again
+                self._closing = True
+                self.keeper.close(clock.now())
+                self.keeper.lose_all("closed")
+                self.keeper.poll(clock.now())  # runs the callbacks of the lost sessions
 
     def _on_done(self, request: Request, result: Any, error: CoordError | None) -> None:
         if error is None and isinstance(request, Renew):

@@ -23,7 +23,7 @@ from coord._client.settings import Settings
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._wire import methods
-from coord.errors import CallTimeout, CoordError, LocalServerError, RequestError, Unavailable
+from coord.errors import CallTimeout, ClosedError, CoordError, LocalServerError, RequestError, Unavailable
 
 
 def _bug() -> None:
@@ -44,6 +44,18 @@ def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.Monke
     backend.close()
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("failing", ["RequestSender", "Keeper.poll"], ids=["at its start", "also in its cleanup"])
+def test_a_keeper_that_fails_reports_why_and_ends(monkeypatch: pytest.MonkeyPatch, failing: str) -> None:
+    monkeypatch.setattr(f"coord._client.leases.thread.{failing}", lambda *_: _bug())
+    with coord.connect("memory://") as client:
+        with pytest.raises(CoordError) as caught:
+            client.lock("stock", timeout=20).acquire()
+        assert isinstance(_root_cause(caught.value), ZeroDivisionError)
+        assert client._backend._keeper.join(20)
+        assert client._backend._keeper.ended.fired
+
+
 def _root_cause(error: BaseException) -> BaseException:
     return error if error.__cause__ is None else _root_cause(error.__cause__)
 
@@ -58,6 +70,7 @@ def test_a_holder_and_a_waiter_learn_why_the_keeper_failed() -> None:
         for call in (held.check, waiter.result):
             with pytest.raises(CoordError) as caught:
                 call()
+            assert not isinstance(caught.value, ClosedError)
             assert isinstance(_root_cause(caught.value), ZeroDivisionError)
 
 
