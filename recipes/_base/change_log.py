@@ -247,9 +247,10 @@ class ChangeLog(ABC, Generic[S]):
                 after = None
             period = self._period(current, now)
             rewrite = before != stored or (stored is not None and _must_replace(current, period))
-            read_first = not fresh and period != current and self._lacks_long_lease(period, now)
+            save_lease = conflicts < SWAPS_BEFORE_LEASE and self._lacks_long_lease(period, now)
+            read_first = save_lease and not fresh and period != current
             if (after is not None and not read_first) or (fresh and rewrite):
-                swap_only = rewrite or (conflicts < SWAPS_BEFORE_LEASE and self._lacks_long_lease(period, now))
+                swap_only = rewrite or (save_lease and period == current)  # a new period needs the lease anyway
                 change = None if describe is None or swap_only else describe(now)
                 seen, outcome = await self._write(_Attempt(seen, now, period, Outcome(before, after), change), deadline)
                 if outcome is not None:
