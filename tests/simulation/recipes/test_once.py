@@ -8,7 +8,7 @@ from tests.simulation.recipes.simulator.choices import FirstChoices
 
 def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
     # Regression: the body was entered although the response arrived after the lease had expired.
-    build(320).run()
+    build(399).run()
 
 
 def test_requests() -> None:

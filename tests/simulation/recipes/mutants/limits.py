@@ -40,7 +40,7 @@ def rejected_callers_join(stack: contextlib.ExitStack) -> None:
     swap(stack, WaitQueue, "take_with", WaitQueue.enter)
 
 
-@MUTANTS.enter("failed_grant_stays", "callers wait for a failed grant", "no progress|do not end", overload.limited)
+@MUTANTS.enter("failed_grant_stays", "callers wait for a failed grant", "no progress", overload.leasing)
 def failed_grant_stays(stack: contextlib.ExitStack) -> None:
     class Lease(shared_leases._Lease):
         def __setattr__(self, name: str, value: Any) -> None:
@@ -48,6 +48,7 @@ def failed_grant_stays(stack: contextlib.ExitStack) -> None:
                 super().__setattr__(name, value)
 
     swap(stack, shared_leases, "_Lease", Lease)
+    swap(stack, shared_leases, "GRANT_POLL_SECONDS", 0.02)  # or the polling reaches the step limit first
 
 
 @MUTANTS.enter("swap_ignores_changes", "a swap overwrites pending changes", "second change", counter.build)

@@ -102,8 +102,8 @@ class ElectionScenario(LockScenario):
         line = WaitQueue(backend, election_rules(NAME))
         led = 0
         for cycle in range(shape.cycles):
-            deadline = None if shape.limit is None else backend.now() + shape.limit
-            terms = AcquireOptions(world.ttl, deadline)
+            deadline = None if shape.limit is None else backend.now() + (shape.limit or 5.0)
+            terms = AcquireOptions(world.ttl, deadline, wait=shape.limit != 0)
             try:
                 guard = await line.take(
                     b"candidate %d" % cycle, terms, lambda place: SimLeadership(backend, "L", place, None)
@@ -262,7 +262,7 @@ class ElectionScenario(LockScenario):
 
     def waits_forever(self, program: Program) -> bool:
         """Observers never finish."""
-        return program not in self._ending
+        return program not in self._ending and program not in self.load.callers
 
     def finish(self) -> None:
         """Check that all observers know that there is no leader."""

@@ -69,11 +69,12 @@ class OnceScenario(Contention):
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._want(client))
+                client.start(self.want(client))
 
     # --- what programs do
 
-    async def _want(self, client: SimClient) -> None:
+    async def want(self, client: SimClient) -> bool:
+        """Request the job, and return whether this call ran it."""
         backend, limit = client.backend, self.shape.limit
         terms = AcquireOptions(
             self.world.ttl, None if limit is None else backend.now() + (limit or 5.0), wait=limit != 0
@@ -90,19 +91,20 @@ class OnceScenario(Contention):
             )
         except (LockTimeout, CallTimeout, AlreadyRunning):
             self.timeouts += 1
-            return
+            return False
         except OnceFailed:
             self._is_used_up()
-            return
+            return False
         except AlreadyDone:
             self._is_done()
-            return
+            return False
         self.enter(guard)
         try:
             await self._work(client, job, guard, run)
         finally:
             self.guards.pop(guard.key, None)
             await guard._release()
+        return True
 
     async def _work(self, client: SimClient, job: OnceJob[SimGuard], guard: SimGuard, run: JobRun) -> None:
         backend, failed = client.backend, self._failures > 0

@@ -6,14 +6,15 @@ those of each recipe's own scenario, and the progress check of `tests.simulation
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
 from coord.recipes.counter import CounterOptions, StoredCounter
 from coord.recipes.locks.permits import Demand
 from coord.recipes.rate_limit import Rate
-from tests.simulation.recipes.scenarios import counter, lock, locks, rate_limit, rwlock, semaphore, unique
+from tests.simulation.recipes.scenarios import counter, election, lock, locks, once, rate_limit, rwlock, semaphore, unique
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient
@@ -51,10 +52,25 @@ def _unique(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
     return made, [made.contend]
 
 
-def _quota(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+def _election(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    made = election.ElectionScenario(choices, election.Shape((), hold=HOLD, limit=limit, observers=0))
+    return made, [made.contend]
+
+
+def _once(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
+    """Every run fails, because callers no longer contend for a job that is done."""
+    made = once.OnceScenario(choices, once.Shape((), hold=HOLD, failures=10**9, limit=limit))
+    return made, [made.want]
+
+
+class _EagerCounter(StoredCounter):
+    long_lease = math.inf
+
+
+def _quota(choices: Choices, limit: float, kind: type[StoredCounter] = StoredCounter) -> tuple[Scenario, list[Call]]:
     made = counter.CounterScenario(choices, counter.Shape((), calls=1, call_timeout=limit))
     options, now = CounterOptions(counter.START, period=MONTH), made.world.clock.now
-    return made, [lambda client: made.count(client, StoredCounter(client.backend, b"N", options, now))]
+    return made, [lambda client: made.count(client, kind(client.backend, b"N", options, now))]
 
 
 def _rate_limit(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
@@ -63,7 +79,7 @@ def _rate_limit(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
     return made, [partial(made.use, skew=0.0)]
 
 
-LOCKS: list[Recipe] = [_lock, _semaphore, _rwlock, _locks, _unique]
+LOCKS: list[Recipe] = [_lock, _semaphore, _rwlock, _locks, _unique, _election, _once]
 LIMITS: list[Recipe] = [_quota, _rate_limit]
 
 
@@ -89,10 +105,15 @@ def impatient(seed: int) -> Scenario:
     return _loaded(LOCKS[seed % len(LOCKS)], seed, callers=2, limit=0.5, latency=0.01, faults=Faults())
 
 
-def limited(seed: int) -> Scenario:
+def limited(seed: int, recipes: Sequence[Recipe] = LIMITS) -> Scenario:
     """Return a run in which calls with a short timeout need a long lease, which a dead client would leave behind."""
     faults = Faults(crash=0, close=0, cancel=0)
-    return _loaded(LIMITS[seed % len(LIMITS)], seed, callers=1, limit=0.3, latency=0.01, faults=faults)
+    return _loaded(recipes[seed % len(recipes)], seed, callers=1, limit=0.3, latency=0.01, faults=faults)
+
+
+def leasing(seed: int) -> Scenario:
+    """Like `limited`, but every client requests a lease. Most do not otherwise, so few faults would hit a grant."""
+    return limited(seed, [partial(_quota, kind=_EagerCounter)])
 
 
 def build(seed: int) -> Scenario:
