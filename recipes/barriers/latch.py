@@ -21,7 +21,7 @@ from coord.errors import OutcomeUnknown, UsageError
 from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.receipts import Receipt, ReceiptPool
+from coord.recipes._base.receipts import Receipt
 from coord.recipes._base.retry import Retrier, back_off
 from coord.recipes._base.wait_queue import PositionLost, with_session
 from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_on
@@ -56,10 +56,10 @@ class StoredLatch:
 
         async def attempt(session: Session) -> int:
             retrier = Retrier(self._backend, deadline, session)
-            receipt, read = await ReceiptPool(self._root + b"/calls", b"0 0").acquire(session, retrier, Get(self._key))
+            receipt = Receipt(self._backend.ticket(session, self._root + b"/calls"), b"0 0")
+            seen = (await receipt.create(retrier, Get(self._key))).range(0).first
             try:
-                assert read is not None  # a new pool has no idle receipt
-                return await self._commit(receipt, read.first, steps, retrier)
+                return await self._commit(receipt, seen, steps, retrier)
             finally:
                 await self._backend.withdraw(receipt.ticket)  # invalidates any request that is still in flight
 

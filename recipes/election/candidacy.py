@@ -17,13 +17,7 @@ from typing import Generic, TypeVar
 from coord._core.backend import Session, Ticket, Watching, WatchTarget
 from coord._core.error_groups import RECOVERABLE
 from coord._core.model import DEFAULT
-from coord.errors import (
-    CallTimeout,
-    ClusterReset,
-    Compacted,
-    LeaseLost,
-    LockTimeout,
-)
+from coord.errors import CallTimeout, ClusterReset, Compacted, LeaseLost, LockTimeout
 from coord.ops import Get
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.guard import ENDED

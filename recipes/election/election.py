@@ -22,10 +22,7 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import async_context_manager
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
-from coord.errors import (
-    NotOwner,
-    UsageError,
-)
+from coord.errors import NotOwner, UsageError
 from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.owner import describe_candidate

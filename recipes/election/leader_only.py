@@ -14,12 +14,7 @@ from coord._core.callables import async_call
 from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
 from coord._core.subtasks import async_call_in_subtask, ended_itself
-from coord.errors import (
-    ClosedError,
-    ClusterReset,
-    LeadershipLost,
-    NotOwner,
-)
+from coord.errors import ClosedError, ClusterReset, LeadershipLost, NotOwner
 from coord.recipes._base.client import Background
 from coord.recipes._base.guard import async_lost_on_close
 from coord.recipes._base.retry import grace_period_end

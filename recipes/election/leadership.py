@@ -7,10 +7,7 @@ from typing import ClassVar
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
-from coord.errors import (
-    LeadershipLost,
-    LeaseLost,
-)
+from coord.errors import LeadershipLost, LeaseLost
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coord.errors import UsageError
+from coord.errors import OutcomeUnknown, UsageError
+from coord.ops import Delete, Txn
 from coord.types import Latch
+from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import Sandbox
 
 
@@ -17,3 +19,17 @@ def test_a_different_initial_count_is_rejected() -> None:
         with pytest.raises(UsageError, match="2 of 3"):
             method()
     assert sandbox.server.keys(b"coord/latches/") == [b"coord/latches/ready/count"]
+
+
+def test_a_receipt_that_a_late_request_creates_again_proves_nothing() -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+
+    def recreate_receipt() -> None:
+        sandbox.server.txn(Txn(then=tuple(map(Delete, sandbox.server.keys(b"coord/latches/ready/calls")))))
+        sandbox.server.txn(client.requests[0])
+
+    lose_responses(client, True, skip=1, then=recreate_receipt)
+    with pytest.raises(OutcomeUnknown):
+        Latch(client, "ready", 3).count_down(timeout=1)
+    assert Latch(client, "ready", 3).count() == 2

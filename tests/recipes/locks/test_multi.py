@@ -37,6 +37,13 @@ def test_all_of_them_are_held_and_released() -> None:
         held.release()
 
 
+def test_a_caller_that_does_not_wait_writes_nothing_if_one_is_held() -> None:
+    sandbox = Sandbox()
+    with Lock(sandbox.client(), "b") as held:
+        assert Locks(sandbox.client(), "a", "b").acquire(blocking=False) is False
+        assert sandbox.server.machine.revision == held.fence
+
+
 def test_names_are_merged_and_ordered() -> None:
     sandbox = Sandbox()
     lock = Locks(sandbox.client(), "c", b"a", "c", "b")
