@@ -14,7 +14,17 @@ from typing import Any
 from coord.recipes.counter import CounterOptions, StoredCounter
 from coord.recipes.locks.permits import Demand
 from coord.recipes.rate_limit import Rate
-from tests.simulation.recipes.scenarios import counter, election, lock, locks, once, rate_limit, rwlock, semaphore, unique
+from tests.simulation.recipes.scenarios import (
+    counter,
+    election,
+    lock,
+    locks,
+    once,
+    rate_limit,
+    rwlock,
+    semaphore,
+    unique,
+)
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient
