@@ -37,14 +37,14 @@ _interactive_option = click.option(
 @click.pass_obj
 def enable(options: Options) -> None:
     """Enable authentication. The user root must exist, and is given the role root."""
-    with options.connect() as client:
-        try:
-            client.auth.enable()
-        except RequestRefused as refused:
-            if refused.text != ROOT_ROLE_MISSING.text:
-                raise
-            _grant_root_role(client)
-            client.auth.enable()
+    client = options.connect()
+    try:
+        client.auth.enable()
+    except RequestRefused as refused:
+        if refused.text != ROOT_ROLE_MISSING.text:
+            raise
+        _grant_root_role(client)
+        client.auth.enable()
     output.line("Authentication enabled")
 
 
@@ -58,8 +58,7 @@ def _grant_root_role(client: Client) -> None:
 @click.pass_obj
 def disable(options: Options) -> None:
     """Disable authentication, which gives every client full access."""
-    with options.connect() as client:
-        client.auth.disable()
+    options.connect().auth.disable()
     output.line("Authentication disabled")
 
 
@@ -67,8 +66,7 @@ def disable(options: Options) -> None:
 @click.pass_obj
 def status(options: Options) -> None:
     """Show whether authentication is enabled."""
-    with options.connect() as client:
-        found = client.auth.status()
+    found = options.connect().auth.status()
     if options.json:
         output.as_json({"enabled": found.enabled, "authRevision": found.revision})
     else:
@@ -90,8 +88,7 @@ def add_user(options: Options, name: str, interactive: bool, new_user_password: 
         name, password = name.split(":", 1) if ":" in name else (name, _read_password(name, interactive))
     if password == "":
         raise click.UsageError("the password is empty; use --no-password for a user who has a certificate")
-    with options.connect() as client:
-        client.auth.add_user(name, password)
+    options.connect().auth.add_user(name, password)
     output.line(f"User {name} created")
 
 
@@ -107,8 +104,7 @@ def _read_password(name: str, interactive: bool) -> str:
 @click.pass_obj
 def list_users(options: Options) -> None:
     """List the users."""
-    with options.connect() as client:
-        _names(options, "user", client.auth.users())
+    _names(options, "user", options.connect().auth.users())
 
 
 @user.command("get", example="coord user get shop --detail")
@@ -117,12 +113,12 @@ def list_users(options: Options) -> None:
 @click.pass_obj
 def get_user(options: Options, name: str, detail: bool) -> None:
     """List the roles of a user."""
-    with options.connect() as client:
-        roles = client.auth.user_roles(name)
-        if detail:
-            _permissions(options, {each: () if each == "root" else client.auth.permissions(each) for each in roles})
-        else:
-            _names(options, "role", roles)
+    client = options.connect()
+    roles = client.auth.user_roles(name)
+    if detail:
+        _permissions(options, {each: () if each == "root" else client.auth.permissions(each) for each in roles})
+    else:
+        _names(options, "role", roles)
 
 
 @user.command(example="echo new-secret | coord user passwd shop")
@@ -132,8 +128,7 @@ def get_user(options: Options, name: str, detail: bool) -> None:
 def passwd(options: Options, name: str, interactive: bool) -> None:
     """Change the password of a user."""
     password = _read_password(name, interactive)
-    with options.connect() as client:
-        client.auth.change_password(name, password)
+    options.connect().auth.change_password(name, password)
     output.line("Password updated")
 
 
@@ -143,8 +138,7 @@ def passwd(options: Options, name: str, interactive: bool) -> None:
 @click.pass_obj
 def grant_role(options: Options, name: str, role_name: str) -> None:
     """Grant a role to a user."""
-    with options.connect() as client:
-        client.auth.grant_role(name, role_name)
+    options.connect().auth.grant_role(name, role_name)
     output.line(f"Role {role_name} is granted to user {name}")
 
 
@@ -154,8 +148,7 @@ def grant_role(options: Options, name: str, role_name: str) -> None:
 @click.pass_obj
 def revoke_role(options: Options, name: str, role_name: str) -> None:
     """Revoke a role from a user."""
-    with options.connect() as client:
-        client.auth.revoke_role(name, role_name)
+    options.connect().auth.revoke_role(name, role_name)
     output.line(f"Role {role_name} is revoked from user {name}")
 
 
@@ -164,8 +157,7 @@ def revoke_role(options: Options, name: str, role_name: str) -> None:
 @click.pass_obj
 def delete_user(options: Options, name: str) -> None:
     """Delete a user."""
-    with options.connect() as client:
-        client.auth.delete_user(name)
+    options.connect().auth.delete_user(name)
     output.line(f"User {name} deleted")
 
 
@@ -174,8 +166,7 @@ def delete_user(options: Options, name: str) -> None:
 @click.pass_obj
 def add_role(options: Options, role_name: str) -> None:
     """Add a role."""
-    with options.connect() as client:
-        client.auth.add_role(role_name)
+    options.connect().auth.add_role(role_name)
     output.line(f"Role {role_name} created")
 
 
@@ -183,8 +174,7 @@ def add_role(options: Options, role_name: str) -> None:
 @click.pass_obj
 def list_roles(options: Options) -> None:
     """List the roles."""
-    with options.connect() as client:
-        _names(options, "role", client.auth.roles())
+    _names(options, "role", options.connect().auth.roles())
 
 
 @role.command("get", example="coord role get shop")
@@ -192,8 +182,7 @@ def list_roles(options: Options) -> None:
 @click.pass_obj
 def get_role(options: Options, role_name: str) -> None:
     """List the permissions of a role."""
-    with options.connect() as client:
-        _permissions(options, {role_name: client.auth.permissions(role_name)})
+    _permissions(options, {role_name: options.connect().auth.permissions(role_name)})
 
 
 @role.command("grant-permission", example="coord role grant-permission shop readwrite shop/ --prefix")
@@ -206,8 +195,7 @@ def get_role(options: Options, role_name: str) -> None:
 @click.pass_obj
 def grant_permission(options: Options, /, role_name: str, access: Access, **keys: Any) -> None:
     """Give a role access to a key or a range."""
-    with options.connect() as client:
-        client.auth.grant(role_name, access=access, **keys)
+    options.connect().auth.grant(role_name, access=access, **keys)
     output.line(f"Role {role_name} updated")
 
 
@@ -220,8 +208,7 @@ def grant_permission(options: Options, /, role_name: str, access: Access, **keys
 @click.pass_obj
 def revoke_permission(options: Options, /, role_name: str, **keys: Any) -> None:
     """Revoke a permission. The range must be the one that was granted."""
-    with options.connect() as client:
-        client.auth.revoke(role_name, **keys)
+    options.connect().auth.revoke(role_name, **keys)
     output.line(f"Role {role_name} updated")
 
 
@@ -230,8 +217,7 @@ def revoke_permission(options: Options, /, role_name: str, **keys: Any) -> None:
 @click.pass_obj
 def delete_role(options: Options, role_name: str) -> None:
     """Delete a role, and revoke it from all users."""
-    with options.connect() as client:
-        client.auth.delete_role(role_name)
+    options.connect().auth.delete_role(role_name)
     output.line(f"Role {role_name} deleted")
 
 

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import socket
 import sys
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, get_args
@@ -22,7 +20,7 @@ from coord.cli import config_files, config_status, output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Group
 from coord.errors import ConfigInvalid
-from coord.recipes.config.history import ConfigDifference, text_differences
+from coord.recipes.config.history import ConfigDifference, HistoryEntry, text_differences
 from coord.recipes.config.sources import load_file
 from coord.recipes.config.update import apply_texts
 
@@ -47,8 +45,8 @@ _force_option = click.option("--force", is_flag=True, help="Write values that ru
 @click.pass_obj
 def list_configs(options: Options) -> None:
     """List the configurations with their last change."""
-    with options.connect() as client:
-        histories = {prefix: client.config(prefix).history() for prefix in client.inventory(locks=False).configs}
+    client = options.connect()
+    histories = {prefix: client.config(prefix).history() for prefix in client.inventory(locks=False).configs}
     rows = [
         {"prefix": prefix, "revision": last.revision, "changed": last.time or None, "author": last.author}
         for prefix, entries in histories.items()
@@ -63,8 +61,7 @@ def list_configs(options: Options) -> None:
 @click.pass_obj
 def get(options: Options, prefix: str, field: str | None) -> None:
     """Print all stored fields, or the value of one. Exit status 1 if that field is not stored."""
-    with _config(options, prefix) as config:
-        snapshot = config.stored(timeout=options.timeout)
+    snapshot = _config(options, prefix).stored(timeout=options.timeout)
     text = None if field is None else config_files.text_at(snapshot.texts, field)
     if field is not None and text is None:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
@@ -110,13 +107,13 @@ def change(
     texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
     if not texts:
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
-    with _config(options, prefix, keep, author) as config:
-        _check(config, texts, force=force)
-        listed = config_status.read_reports(config) if wait else {}
-        result = config.update_stored(texts, timeout=options.timeout)
-        _report(options, result)
-        if wait and not config_status.wait_until_applied(config, result.revision, listed, wait_timeout):
-            sys.exit(1)
+    config = _config(options, prefix, keep, author)
+    _check(config, texts, force=force)
+    listed = config_status.read_reports(config) if wait else {}
+    result = config.update_stored(texts, timeout=options.timeout)
+    _report(options, result)
+    if wait and not config_status.wait_until_applied(config, result.revision, listed, wait_timeout):
+        sys.exit(1)
 
 
 @app.command(example="coord config status /app/")
@@ -124,8 +121,7 @@ def change(
 @click.pass_obj
 def status(options: Options, prefix: str) -> None:
     """List the running processes with the revision that each has applied, or why it rejected one."""
-    with _config(options, prefix) as config:
-        config_status.show(config.status(timeout=options.timeout), as_json=options.json)
+    config_status.show(_config(options, prefix).status(timeout=options.timeout), as_json=options.json)
 
 
 @app.command(example="coord config export /app/ --format toml")
@@ -140,8 +136,7 @@ def status(options: Options, prefix: str) -> None:
 @click.pass_obj
 def export(options: Options, prefix: str, file_format: config_files.FileFormat) -> None:
     """Print the stored fields as YAML, JSON or TOML."""
-    with _config(options, prefix) as config:
-        texts = config.stored().texts
+    texts = _config(options, prefix).stored().texts
     output.raw(config_files.dump(texts, "json" if options.json else file_format).encode())
 
 
@@ -161,16 +156,16 @@ def apply(
     document = load_file(file)
     if prune and not document:
         raise click.UsageError(f"{file} is empty, so --prune would delete every field")
-    with _config(options, prefix, keep, author) as config:
-        stored = config.stored()
-        before = stored.texts
-        changes = (dict.fromkeys(before) if prune else {}) | config_files.texts_of(document, before)
-        differences = text_differences(before, apply_texts(before, changes))
-        _check(config, {each.field: each.after for each in differences}, force=force)
-        if dry_run:
-            _differences(options.json, differences)
-        else:
-            _report(options, config.update_stored(changes, if_revision=stored.revision))
+    config = _config(options, prefix, keep, author)
+    stored = config.stored()
+    before = stored.texts
+    changes = (dict.fromkeys(before) if prune else {}) | config_files.texts_of(document, before)
+    differences = text_differences(before, apply_texts(before, changes))
+    _check(config, {each.field: each.after for each in differences}, force=force)
+    if dry_run:
+        _differences(options.json, differences)
+    else:
+        _report(options, config.update_stored(changes, if_revision=stored.revision))
 
 
 @app.command(example="coord config history /app/")
@@ -178,36 +173,11 @@ def apply(
 @click.pass_obj
 def history(options: Options, prefix: str) -> None:
     """List all changes, oldest first, with time and author."""
-    with _config(options, prefix) as config:
-        entries = config.history(timeout=options.timeout)
+    entries = _config(options, prefix).history(timeout=options.timeout)
     if options.json:
-        output.as_json(
-            {
-                "history": [
-                    {
-                        "revision": entry.revision,
-                        "time": entry.time or None,
-                        "author": entry.author,
-                        "changed": list(entry.changed),
-                        "fields": dict(entry.texts),
-                    }
-                    for entry in entries
-                ]
-            }
-        )
-        return
-    output.table(
-        ("REVISION", "TIME", "AUTHOR", "CHANGED"),
-        (
-            (
-                str(entry.revision),
-                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.time)) if entry.time else "unknown",
-                entry.author or "(others)",
-                " ".join(entry.changed),
-            )
-            for entry in entries
-        ),
-    )
+        output.as_json({"history": [_document(entry) for entry in entries]})
+    else:
+        output.table(("REVISION", "TIME", "AUTHOR", "CHANGED"), map(_row, entries))
 
 
 @app.command(example="coord config diff /app/ 2")
@@ -217,8 +187,7 @@ def history(options: Options, prefix: str) -> None:
 @click.pass_obj
 def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
     """Show the fields that differ between two revisions."""
-    with _config(options, prefix) as config:
-        _differences(options.json, config.diff(before, after, timeout=options.timeout))
+    _differences(options.json, _config(options, prefix).diff(before, after, timeout=options.timeout))
 
 
 @app.command(example="coord config rollback /app/ 2")
@@ -230,17 +199,13 @@ def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
 @click.pass_obj
 def rollback(options: Options, prefix: str, revision: int, force: bool, keep: int, author: str | None) -> None:
     """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
-    with _config(options, prefix, keep, author) as config:
-        _check(config, {each.field: each.before for each in config.diff(revision)}, force=force)
-        _report(options, config.rollback(revision, timeout=options.timeout))
+    config = _config(options, prefix, keep, author)
+    _check(config, {each.field: each.before for each in config.diff(revision)}, force=force)
+    _report(options, config.rollback(revision, timeout=options.timeout))
 
 
-@contextmanager
-def _config(
-    options: Options, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None
-) -> Iterator[coord.Config]:
-    with options.connect() as client:
-        yield client.config(prefix, keep=keep, author=author or f"{user_name()} on {socket.gethostname()}")
+def _config(options: Options, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None) -> coord.Config:
+    return options.connect().config(prefix, keep=keep, author=author or f"{user_name()} on {socket.gethostname()}")
 
 
 def _check(config: coord.Config, texts: Mapping[str, str | None], *, force: bool) -> None:
@@ -259,6 +224,21 @@ def _report(options: Options, result: coord.ConfigChange[Any]) -> None:
         for each in result.differences:  # without values, which would end up in the logs of deployments
             output.line(f"{'deleted' if each.after is None else 'changed'} {each.field}")
         output.line(f"revision {result.revision}")
+
+
+def _document(entry: HistoryEntry) -> dict[str, Any]:
+    return {
+        "revision": entry.revision,
+        "time": entry.time or None,
+        "author": entry.author,
+        "changed": list(entry.changed),
+        "fields": dict(entry.texts),
+    }
+
+
+def _row(entry: HistoryEntry) -> tuple[str, ...]:
+    when = output.local_time(entry.time) or "unknown"
+    return str(entry.revision), when, entry.author or "(others)", " ".join(entry.changed)
 
 
 def _fields(texts: Mapping[str, str]) -> None:

@@ -30,9 +30,9 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
 
     Drains do not apply to the go, traefik and skydns layouts, which other programs read directly.
     """
-    with options.connect() as client:
-        drain = client.drains(service).add(instance, reason=reason, duration=duration)
-        addresses = [each.address for each in client.instances(service) if drain.covers(each)]
+    client = options.connect()
+    drain = client.drains(service).add(instance, reason=reason, duration=duration)
+    addresses = [each.address for each in client.instances(service) if drain.covers(each)]
     if options.json:
         output.as_json({"drain": asdict(drain), "addresses": addresses})
     elif addresses:
@@ -48,10 +48,9 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
 @click.pass_obj
 def remove(options: Options, service: str, instance: str | None) -> None:
     """Remove a drain. Exit status 1 if there is none."""
-    with options.connect() as client:
-        if not client.drains(service).remove(instance):
-            output.problem(f"coord drain: no drain of {instance or 'the whole service'}; see coord drain list")
-            sys.exit(1)
+    if not options.connect().drains(service).remove(instance):
+        output.problem(f"coord drain: no drain of {instance or 'the whole service'}; see coord drain list")
+        sys.exit(1)
 
 
 @app.command("list", example="coord drain list")
@@ -59,9 +58,9 @@ def remove(options: Options, service: str, instance: str | None) -> None:
 @click.pass_obj
 def list_drains(options: Options, service: str) -> None:
     """List the drains."""
-    with options.connect() as client:
-        services = (service,) if service else client.inventory(locks=False).services
-        drains = [drain for name in services for drain in client.drains(name).list()]
+    client = options.connect()
+    services = (service,) if service else client.inventory(locks=False).services
+    drains = [drain for name in services for drain in client.drains(name).list()]
     output.records(
         options.json,
         "drains",

@@ -66,14 +66,14 @@ def history(
         raise click.UsageError("--follow cannot be combined with --until")
     if since is not None and until is not None and since > until:
         raise click.UsageError(f"--until ({format_time(until)}) is before --since ({format_time(since)})")
-    with options.connect() as client:
-        found = _replay(client, name, until if since is None else since, everything=everything)
-        selected = found.select(since=since, until=until)
-        _print_coverage(found, selected)
-        _print_history(options, selected, text)
-        for part in client.follow_history(name, after=found.revision) if follow else ():
-            if (selected := part.select(text=text)).events:
-                _print_events(options, selected, {}, arrived=time.time())
+    client = options.connect()
+    found = _replay(client, name, until if since is None else since, everything=everything)
+    selected = found.select(since=since, until=until)
+    _print_coverage(found, selected)
+    _print_history(options, selected, text)
+    for part in client.follow_history(name, after=found.revision) if follow else ():
+        if (selected := part.select(text=text)).events:
+            _print_events(options, selected, {}, arrived=time.time())
 
 
 def _replay(client: Client, name: str | None, back_to: float | None, *, everything: bool) -> EventHistory:

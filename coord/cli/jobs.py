@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
@@ -25,8 +23,8 @@ _name_argument = click.argument("name", help="Name of the job.")
 @click.pass_obj
 def list_jobs(options: Options) -> None:
     """List the jobs with their last and next runs."""
-    with options.connect() as client:
-        jobs = [client.periodic_job(name).status(1) for name in client.inventory(locks=False).jobs]
+    client = options.connect()
+    jobs = [client.periodic_job(name).status(1) for name in client.inventory(locks=False).jobs]
     rows = [
         {
             "name": job.name,
@@ -49,8 +47,7 @@ def list_jobs(options: Options) -> None:
 @click.pass_obj
 def history(options: Options, name: str, limit: int) -> None:
     """List the most recent runs, newest first."""
-    with _job(options, name) as job:
-        runs = job.status(limit).runs
+    runs = _job(options, name).status(limit).runs
     rows = [
         {
             "began": run.began,
@@ -69,8 +66,7 @@ def history(options: Options, name: str, limit: int) -> None:
 @click.pass_obj
 def pause(options: Options, name: str) -> None:
     """Suspend the schedule."""
-    with _job(options, name) as job:
-        job.pause()
+    _job(options, name).pause()
 
 
 @app.command(example="coord jobs resume cleanup")
@@ -78,8 +74,7 @@ def pause(options: Options, name: str) -> None:
 @click.pass_obj
 def resume(options: Options, name: str) -> None:
     """Resume the schedule."""
-    with _job(options, name) as job:
-        job.resume()
+    _job(options, name).resume()
 
 
 @app.command(example="coord jobs run cleanup")
@@ -87,16 +82,15 @@ def resume(options: Options, name: str) -> None:
 @click.pass_obj
 def run(options: Options, name: str) -> None:
     """Request one run now, without waiting for it."""
-    with _job(options, name) as job:
-        job.run_now()
-        if not job.status(1).processes:
-            output.problem("coord jobs: no process is running this job; the run starts as soon as one does")
+    job = _job(options, name)
+    job.run_now()
+    if not job.status(1).processes:
+        output.problem("coord jobs: no process is running this job; the run starts as soon as one does")
 
 
-@contextmanager
-def _job(options: Options, name: str) -> Iterator[PeriodicJob]:
-    with options.connect() as client:
-        if name not in client.inventory(locks=False).jobs:
-            output.problem(f"coord jobs: no job is named {name!r}; see coord jobs list")
-            sys.exit(1)
-        yield client.periodic_job(name)
+def _job(options: Options, name: str) -> PeriodicJob:
+    client = options.connect()
+    if name not in client.inventory(locks=False).jobs:
+        output.problem(f"coord jobs: no job is named {name!r}; see coord jobs list")
+        sys.exit(1)
+    return client.periodic_job(name)

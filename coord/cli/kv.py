@@ -44,42 +44,26 @@ _TARGETS = {
 @click.option("--consistency", default="l", help="l for linearizable or s for serializable.")
 @click.pass_obj
 def get(
-    options: Options,
-    key: str,
-    range_end: str | None,
-    prefix: bool,
-    from_key: bool,
-    limit: int,
-    rev: int,
-    order: str,
-    sort_by: str,
-    keys_only: bool,
-    count_only: bool,
-    print_value_only: bool,
-    consistency: str,
+    options: Options, /, rev: int, order: str, sort_by: str, print_value_only: bool, consistency: str, **selection: Any
 ) -> None:
     """Read a key or a range."""
-    request = ops.Get(
-        *span(key, prefix=prefix, from_key=from_key, range_end=range_end),
-        limit=limit,
+    request = ops.get(
         revision=rev,
         order=_choice(_ORDERS, order, "--order"),
         target=_choice(_TARGETS, sort_by, "--sort-by"),
         serializable=_choice({"l": False, "s": True}, consistency, "--consistency"),
-        keys_only=keys_only,
-        count_only=count_only,
+        **selection,
     )
-    with options.connect() as client:
-        result = client.read(request)
+    result = options.connect().read(request)
     if options.json:
         output.as_json(_range_document(result))
-    elif count_only:
+    elif request.count_only:
         output.line(str(result.count))
     else:
         for item in result.items:
             if not print_value_only:
                 output.raw(item.key)
-            if not keys_only:
+            if not request.keys_only:
                 output.raw(item.value)
 
 
@@ -97,8 +81,7 @@ def put(
     """Write a key."""
     data = b"" if ignore_value else (read_stdin("coord put") if value is None else os.fsencode(value))
     request = ops.Put(span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
-    with options.connect() as client:
-        result = client.write(request)
+    result = options.connect().write(request)
     if options.json:
         document: dict[str, Any] = {"header": output.header(result.header)}
         if result.previous is not None:
@@ -122,8 +105,7 @@ def delete(options: Options, key: str, range_end: str | None, prefix: bool, from
 
     Prints the number of deleted keys.
     """
-    with options.connect() as client:
-        result = client.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=prev_kv)
+    result = options.connect().delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=prev_kv)
     if options.json:
         document: dict[str, Any] = {"header": output.header(result.header), "deleted": result.deleted}
         if result.previous:

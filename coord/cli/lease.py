@@ -15,8 +15,8 @@ app = Group(help="List and revoke leases.")
 @click.pass_obj
 def list_leases(options: Options) -> None:
     """List all leases with their remaining time and their keys."""
-    with options.connect() as client:
-        leases = [client.lease.time_to_live(each, keys=True) for each in sorted(client.lease.list())]
+    client = options.connect()
+    leases = [client.lease.time_to_live(each, keys=True) for each in sorted(client.lease.list())]
     rows = [
         (f"{each.id:x}", each.remaining, [key.decode("utf-8", "backslashreplace") for key in each.keys])
         for each in leases
@@ -37,6 +37,5 @@ def revoke(options: Options, lease: str) -> None:
         number = int(lease, 16)
     except ValueError:
         raise click.UsageError(f"{lease!r} is not a hexadecimal number") from None
-    with options.connect() as client:
-        client.lease.revoke(number, record=True)
+    options.connect().lease.revoke(number, record=True)
     output.line(f"lease {number:x} revoked")

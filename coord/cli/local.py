@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import asdict
 
 import click
 
@@ -20,15 +21,7 @@ def status(options: Options) -> None:
     """Show the state of the local server without starting it. Exit status 1 if it is not running."""
     state = LocalServer().status()
     if options.json:
-        output.as_json(
-            {
-                "directory": str(state.directory),
-                "running": state.running,
-                "pid": state.pid if state.running else 0,
-                "version": state.version,
-                "started": state.started,
-            }
-        )
+        output.as_json(asdict(state) | {"directory": str(state.directory), "pid": state.pid if state.running else 0})
     else:
         row: dict[str, object] = {"directory": state.directory, "running": state.running}
         details = {"pid": state.pid, "version": state.version, "since": state.started}

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 @click.pass_obj
 def locks(options: Options, prefix: str) -> None:
     """List the holders and waiters of locks, and deadlocks."""
-    with options.connect() as client:
-        graph, processes = client.lock_graph(prefix), client.processes()
+    client = options.connect()
+    graph, processes = client.lock_graph(prefix), client.processes()
     if options.json:
         output.as_json(_document(graph))
         return

@@ -16,7 +16,7 @@ import click
 from coord._client.settings import Credentials
 from coord._core.version import __version__
 from coord.cli.index import Index
-from coord.cli.options import GLOBAL_WITH_VALUE, SKIP_VERIFY, Options
+from coord.cli.options import SKIP_VERIFY, Options
 from coord.cli.output import error_message, problem
 from coord.cli.parsing import DURATION
 from coord.errors import CoordError, LocalServerNotice, UsageError
@@ -94,6 +94,12 @@ def app(
     context.obj = Options(endpoints, write_out == "json", namespace, command_timeout, credentials)
 
 
+_GLOBAL_WITH_VALUE = {
+    name for each in app.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+}
+"""Global options with a value. `reorder` accepts them anywhere on the command line."""
+
+
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the `coord` command."""
     words = list(sys.argv[1:] if argv is None else argv)
@@ -116,14 +122,7 @@ class _ShowLog(logging.Handler):
         problem(self.format(record))
 
 
-def _show_warning(
-    message: Warning | str,
-    category: type[Warning],
-    filename: str,
-    lineno: int,
-    file: object = None,
-    line: str | None = None,
-) -> None:
+def _show_warning(message: Warning | str, category: type[Warning], *_: object, **__: object) -> None:
     """Print warnings without file and line. The use of the local server is only reported on a terminal."""
     if not issubclass(category, LocalServerNotice):
         problem(f"coord: {message}")
@@ -152,9 +151,9 @@ def reorder(words: Sequence[str]) -> list[str]:
         if word == "--" or (is_lock and arguments == _LOCK_ARGUMENTS and not word.startswith("-")):
             break
         name, equals, _ = word.partition("=")
-        takes_value = name in GLOBAL_WITH_VALUE or (is_lock and name in _LOCK_WITH_VALUE)
+        takes_value = name in _GLOBAL_WITH_VALUE or (is_lock and name in _LOCK_WITH_VALUE)
         end = position + (2 if takes_value and not equals else 1)
-        if name in GLOBAL_WITH_VALUE:
+        if name in _GLOBAL_WITH_VALUE:
             global_options += words[position:end]
         elif word.removesuffix("=true") == SKIP_VERIFY:
             global_options.append(SKIP_VERIFY)

@@ -20,16 +20,14 @@ alarm = Group(help="List and disarm alarms.")
 @click.pass_obj
 def list_alarms(options: Options) -> None:
     """List the active alarms."""
-    with options.connect() as client:
-        _show(options, client.maintenance.alarms())
+    _show(options, options.connect().maintenance.alarms())
 
 
 @alarm.command(example="coord alarm disarm")
 @click.pass_obj
 def disarm(options: Options) -> None:
     """Disarm all alarms, and list them. Free some space first, or NOSPACE is raised again."""
-    with options.connect() as client:
-        _show(options, client.maintenance.disarm())
+    _show(options, options.connect().maintenance.disarm())
 
 
 def _show(options: Options, alarms: Sequence[Alarm]) -> None:
@@ -46,8 +44,7 @@ def compact(options: Options, revision: int, physical: bool) -> None:
 
     `coord status` shows the current revision.
     """
-    with options.connect() as client:
-        client.compact(revision, physical=physical, timeout=None if physical else options.timeout)
+    options.connect().compact(revision, physical=physical, timeout=None if physical else options.timeout)
     output.line(f"compacted revision {revision}")
 
 
@@ -60,17 +57,16 @@ def defrag(options: Options, cluster: bool) -> None:
     An etcd member serves no requests meanwhile. Exit status 1 if it failed for one of them.
     """
     failed = False
-    with options.connect() as client:
-        for endpoint in (
-            [url for each in client.members() for url in each.client_urls[:1]] if cluster else client.endpoints
-        ):
-            try:
-                before = client.status(endpoint).db_size  # unlike the defragmentation, this times out
-                client.maintenance.defragment(endpoint)
-                after = client.status(endpoint).db_size
-            except CoordError as error:
-                output.problem(f"coord defrag: {endpoint}: {output.error_message(error)}")
-                failed = True
-            else:
-                output.line(f"defragmented {endpoint} from {before / 1e6:.1f} MB to {after / 1e6:.1f} MB")
+    client = options.connect()
+    endpoints = [url for each in client.members() for url in each.client_urls[:1]] if cluster else client.endpoints
+    for endpoint in endpoints:
+        try:
+            before = client.status(endpoint).db_size  # unlike the defragmentation, this times out
+            client.maintenance.defragment(endpoint)
+            after = client.status(endpoint).db_size
+        except CoordError as error:
+            output.problem(f"coord defrag: {endpoint}: {output.error_message(error)}")
+            failed = True
+        else:
+            output.line(f"defragmented {endpoint} from {before / 1e6:.1f} MB to {after / 1e6:.1f} MB")
     sys.exit(1 if failed else 0)

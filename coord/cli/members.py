@@ -34,9 +34,9 @@ app = Group(help="List, add and remove members of the cluster.")
 @click.pass_obj
 def list_members(options: Options) -> None:
     """List all members."""
-    with options.connect() as client:
-        all_members = client.members()
-        leader = client.status().leader
+    client = options.connect()
+    all_members = client.members()
+    leader = client.status().leader
     if options.json:
         output.as_json({"members": [_document(member, leader) for member in all_members]})
         return
@@ -126,14 +126,14 @@ def move_leader(options: Options, member: str) -> None:
 @contextmanager
 def _client(options: Options) -> Iterator[Client]:
     """Connect. If a request fails because the cluster has no leader, print how to recover."""
-    with options.connect() as client:
-        try:
-            yield client
-        except (CallTimeout, OutcomeUnknown, Unavailable):
-            with suppress(CoordError):
-                if not client.status().leader:
-                    output.problem(NO_LEADER)
-            raise
+    client = options.connect()
+    try:
+        yield client
+    except (CallTimeout, OutcomeUnknown, Unavailable):
+        with suppress(CoordError):
+            if not client.status().leader:
+                output.problem(NO_LEADER)
+        raise
 
 
 def _id(text: str) -> int:

@@ -19,8 +19,7 @@ WARNINGS_ONLY = 3
 @click.pass_obj
 def list_objects(options: Options) -> None:
     """List locks, services, queues and other objects."""
-    with options.connect() as client:
-        inventory = client.inventory()
+    inventory = options.connect().inventory()
     names = {kind: getattr(inventory, kind) for kind in KINDS}
     if options.json:
         output.as_json({"revision": inventory.revision, "complete": inventory.complete, **names})
@@ -37,8 +36,7 @@ def doctor(options: Options) -> None:
 
     The exit status is 1 if there are errors, 3 if there are only warnings, and otherwise 0.
     """
-    with options.connect() as client:
-        findings = client.doctor(timeout=options.timeout)
+    findings = options.connect().doctor(timeout=options.timeout)
     if options.json:
         output.as_json({"findings": [asdict(finding) for finding in findings]})
     elif not findings:

@@ -13,22 +13,6 @@ from coord._client.settings import Credentials
 if TYPE_CHECKING:
     from coord import Client
 
-GLOBAL_WITH_VALUE = frozenset(
-    (
-        "--endpoints",
-        "-w",
-        "--write-out",
-        "--namespace",
-        "--command-timeout",
-        "--user",
-        "--password",
-        "--cacert",
-        "--cert",
-        "--key",
-    )
-)
-"""Global options with a value. `coord.cli.main.reorder` accepts them anywhere on the command line."""
-
 SKIP_VERIFY = "--insecure-skip-tls-verify"
 """The only global option without a value."""
 
@@ -63,7 +47,7 @@ class Options:
     credentials: Credentials
 
     def connect(self) -> Client:
-        """Create a client with these options.
+        """Create a client with these options. It is closed when the command ends.
 
         Raises:
             CoordError: If the options are invalid, or no endpoint is configured and a local server is not allowed.
@@ -71,13 +55,14 @@ class Options:
         import coord
         from coord._client.local_server import check_allowed
 
+        context = click.get_current_context()
         if not self.endpoints:
-            command = click.get_current_context().find_root().invoked_subcommand
-            check_allowed(by_default=command not in OPERATOR_COMMANDS)
+            check_allowed(by_default=context.find_root().invoked_subcommand not in OPERATOR_COMMANDS)
         endpoints, tls = self.credentials.secure(self.endpoints) if self.endpoints else (None, None)
         user, password = self.credentials.login
         if user is not None and password is None and sys.stdin.isatty():
             password = click.prompt(f"Password of {user}", hide_input=True, err=True)
-        return coord.connect(
+        client = coord.connect(
             endpoints, namespace=self.namespace, timeout=self.timeout, user=user, password=password, tls=tls
         )
+        return context.with_resource(client)

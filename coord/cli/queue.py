@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -30,9 +28,9 @@ _name_argument = click.argument("name", help="Name of the queue.")
 @click.pass_obj
 def list_queues(options: Options) -> None:
     """List the queues with the number of jobs in each state."""
-    with options.connect() as client:
-        queues = [client.queue(name) for name in client.inventory(locks=False).queues]
-        rows = [{"name": queue.name, "paused": queue.is_paused(), **asdict(queue.depth())} for queue in queues]
+    client = options.connect()
+    queues = [client.queue(name) for name in client.inventory(locks=False).queues]
+    rows = [{"name": queue.name, "paused": queue.is_paused(), **asdict(queue.depth())} for queue in queues]
     output.records(options.json, "queues", rows, ("name", "paused", "ready", "delayed", "taken", "dead"))
 
 
@@ -52,8 +50,7 @@ def put(options: Options, /, name: str, item: str | None, is_json: bool, **place
         value = json.loads(text) if is_json else text
     except ValueError as error:
         raise click.BadParameter(f"it is not JSON: {error}", param_hint="ITEM") from None
-    with options.connect() as client:
-        job_id = client.queue(name).put(value, **placement)
+    job_id = options.connect().queue(name).put(value, **placement)
     if options.json:
         output.as_json({"id": job_id})
     else:
@@ -65,8 +62,7 @@ def put(options: Options, /, name: str, item: str | None, is_json: bool, **place
 @click.pass_obj
 def active(options: Options, name: str) -> None:
     """List the jobs in progress."""
-    with _queue(options, name) as queue:
-        rows = [_row(job) | {"lease": f"{job.lease:x}"} for job in queue.in_progress()]
+    rows = [_row(job) | {"lease": f"{job.lease:x}"} for job in _queue(options, name).in_progress()]
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "lease", "value"))
 
 
@@ -75,8 +71,7 @@ def active(options: Options, name: str) -> None:
 @click.pass_obj
 def dead(options: Options, name: str) -> None:
     """List the dead jobs and why they failed."""
-    with _queue(options, name) as queue:
-        rows = [_row(job) for job in queue.dead()]
+    rows = [_row(job) for job in _queue(options, name).dead()]
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "reason", "value"))
 
 
@@ -86,8 +81,7 @@ def dead(options: Options, name: str) -> None:
 @click.pass_obj
 def show(options: Options, name: str, job_id: str) -> None:
     """Show a job with its whole payload and its last failures. Exit status 1 if there is no such job."""
-    with _queue(options, name) as queue:
-        job = queue.job(job_id)
+    job = _queue(options, name).job(job_id)
     if job is None:
         output.problem(f"coord queue: no such job: {job_id}; it may have been acknowledged or deleted")
         sys.exit(1)
@@ -114,8 +108,8 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
     """Requeue dead jobs. Exit status 1 if an id is not a dead job, or another job has its unique key."""
     if bool(ids) == everything:
         raise click.UsageError("give either job ids or --all")
-    with _queue(options, name) as queue:
-        results = {job_id: queue.revive(job_id) for job_id in ids or [job.id for job in queue.dead()]}
+    queue = _queue(options, name)
+    results = {job_id: queue.revive(job_id) for job_id in ids or [job.id for job in queue.dead()]}
     _count(options, "retried", sum(results.values()))
     if missing := [job_id for job_id, revived in results.items() if not revived]:
         output.problem(f"coord queue: no such dead job, or its unique key is in use: {', '.join(missing)}")
@@ -128,8 +122,8 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
 @click.pass_obj
 def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
     """Delete waiting, delayed or dead jobs. Exit status 1 if one of them is running or does not exist."""
-    with _queue(options, name) as queue:
-        kept = [job_id for job_id in ids if not queue.discard(job_id)]
+    queue = _queue(options, name)
+    kept = [job_id for job_id in ids if not queue.discard(job_id)]
     _count(options, "discarded", len(ids) - len(kept))
     if kept:
         output.problem(f"coord queue: no such job, or it is running: {', '.join(kept)}")
@@ -143,11 +137,11 @@ def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
 @click.pass_obj
 def purge(options: Options, name: str, dead_jobs: bool, yes: bool) -> None:
     """Delete all ready and delayed jobs."""
-    with _queue(options, name) as queue:
-        depth = queue.depth()
-        jobs = f"{depth.dead} dead" if dead_jobs else f"{depth.queued} queued"
-        confirm(f"Delete {jobs} jobs from {name}?", yes=yes)
-        _count(options, "deleted", queue.purge(dead=dead_jobs, timeout=None))
+    queue = _queue(options, name)
+    depth = queue.depth()
+    jobs = f"{depth.dead} dead" if dead_jobs else f"{depth.queued} queued"
+    confirm(f"Delete {jobs} jobs from {name}?", yes=yes)
+    _count(options, "deleted", queue.purge(dead=dead_jobs, timeout=None))
 
 
 @app.command(example="coord queue pause mail")
@@ -155,8 +149,7 @@ def purge(options: Options, name: str, dead_jobs: bool, yes: bool) -> None:
 @click.pass_obj
 def pause(options: Options, name: str) -> None:
     """Stop delivering jobs."""
-    with _queue(options, name) as queue:
-        queue.pause()
+    _queue(options, name).pause()
 
 
 @app.command(example="coord queue resume mail")
@@ -164,17 +157,15 @@ def pause(options: Options, name: str) -> None:
 @click.pass_obj
 def resume(options: Options, name: str) -> None:
     """Resume delivering jobs."""
-    with _queue(options, name) as queue:
-        queue.resume()
+    _queue(options, name).resume()
 
 
-@contextmanager
-def _queue(options: Options, name: str) -> Iterator[Queue]:
-    with options.connect() as client:
-        if name not in client.inventory(locks=False).queues:
-            output.problem(f"coord queue: no queue is named {name!r}; see coord queue list")
-            sys.exit(1)
-        yield client.queue(name)
+def _queue(options: Options, name: str) -> Queue:
+    client = options.connect()
+    if name not in client.inventory(locks=False).queues:
+        output.problem(f"coord queue: no queue is named {name!r}; see coord queue list")
+        sys.exit(1)
+    return client.queue(name)
 
 
 def _row(job: JobInfo) -> dict[str, Any]:

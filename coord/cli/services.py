@@ -43,21 +43,16 @@ from coord.recipes.registry.layouts import Layout
 @click.pass_obj
 def register(
     options: Options,
+    /,
     service: str,
     address: str,
     command: tuple[str, ...],
     meta: tuple[str, ...],
-    weight: int,
-    zone: str,
-    ttl: float,
     drain: float,
-    layout: Layout,
     check_http: str | None,
     check_tcp: str | None,
     check_cmd: str | None,
-    check_every: float,
-    check_timeout: float,
-    check_failures: int,
+    **settings: Any,
 ) -> None:
     """Register an instance of a service.
 
@@ -65,25 +60,13 @@ def register(
     is returned. On SIGTERM, the instance is deregistered before the command receives the signal.
     """
     metadata = dict(_pair(word) for word in meta)
-    check_timeout = min(check_timeout, check_every)
-    check = health_check(check_http, check_tcp, check_cmd, check_timeout)
+    settings["check_timeout"] = min(settings["check_timeout"], settings["check_every"])
+    check = health_check(check_http, check_tcp, check_cmd, settings["check_timeout"])
     ended = Mailbox()
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), lambda _number, _frame: ended.post()),
         options.connect() as client,
-        client.register(
-            service,
-            address,
-            metadata=metadata,
-            weight=weight,
-            zone=zone,
-            ttl=ttl,
-            layout=layout,
-            check=check,
-            check_every=check_every,
-            check_timeout=check_timeout,
-            check_failures=check_failures,
-        ) as registration,
+        client.register(service, address, metadata=metadata, check=check, **settings) as registration,
     ):
         if not command:
             output.line(f"registered {registration.instance.id} as {service} at {address}")
@@ -103,12 +86,12 @@ def register(
 @click.pass_obj
 def services(options: Options, service: str, follow: bool) -> None:
     """List the registered instances."""
-    with options.connect() as client:
-        if follow:
-            with client.discover(service) as view:  # fails if there is no server, instead of waiting for it
-                _follow(options.json, view)
-            return
-        instances = client.instances(service)
+    client = options.connect()
+    if follow:
+        with client.discover(service) as view:  # fails if there is no server, instead of waiting for it
+            _follow(options.json, view)
+        return
+    instances = client.instances(service)
     if options.json:
         output.as_json({"instances": [_document(instance) for instance in instances]})
         return

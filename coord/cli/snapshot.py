@@ -34,13 +34,13 @@ _skip_hash_check_option = click.option(
 @click.pass_obj
 def save(options: Options, file: Path, stale: bool) -> None:
     """Save a snapshot with all acknowledged writes, of coord or of etcd."""
-    with options.connect() as client:
-        try:
-            client.maintenance.snapshot(file, stale=stale)
-        except (CallTimeout, Unavailable):
-            if not stale:
-                output.problem("coord snapshot save: if the quorum is lost, use --stale to save a survivor's data")
-            raise
+    client = options.connect()
+    try:
+        client.maintenance.snapshot(file, stale=stale)
+    except (CallTimeout, Unavailable):
+        if not stale:
+            output.problem("coord snapshot save: if the quorum is lost, use --stale to save a survivor's data")
+        raise
     output.line(f"Snapshot saved at {file}")
 
 

@@ -23,17 +23,17 @@ from coord.errors import CoordError
 def status(options: Options, cluster: bool) -> None:
     """Show the status of each endpoint. Exit status 1 if one is unreachable or has an alarm."""
     answers: list[tuple[str, ServerStatus | CoordError]] = []
-    with options.connect() as client:
-        asked = (
-            [url for member in client.members(serializable=True) for url in member.client_urls]
-            if cluster
-            else client.endpoints
-        )
-        for endpoint in asked:
-            try:
-                answers.append((endpoint, client.status(endpoint)))
-            except CoordError as error:
-                answers.append((endpoint, error))
+    client = options.connect()
+    asked = (
+        [url for member in client.members(serializable=True) for url in member.client_urls]
+        if cluster
+        else client.endpoints
+    )
+    for endpoint in asked:
+        try:
+            answers.append((endpoint, client.status(endpoint)))
+        except CoordError as error:
+            answers.append((endpoint, error))
     if options.json:
         output.as_json({"endpoints": [_document(endpoint, answer) for endpoint, answer in answers]})
     else:

@@ -32,15 +32,15 @@ def unlock(options: Options, name: str, fence: int | None, yes: bool) -> None:
 
     Exit status 1 if the lock is not held, or has changed hands before the confirmation.
     """
-    with options.connect() as client:
-        holder = _holder(client, name, fence)
-        output.problem(f"{name!r} is held by {output.printable(_describe(holder))}.")
-        _show_other_keys(client, holder)
-        confirm(f"Break {name!r}?", yes=yes)
-        current = client.get(holder.key)
-        if current is None or (current.create_revision, current.lease) != (holder.create_revision, holder.lease):
-            raise click.ClickException("that holder no longer has the lock; nothing was revoked")
-        client.lease.revoke(holder.lease, record=True)
+    client = options.connect()
+    holder = _holder(client, name, fence)
+    output.problem(f"{name!r} is held by {output.printable(_describe(holder))}.")
+    _show_other_keys(client, holder)
+    confirm(f"Break {name!r}?", yes=yes)
+    current = client.get(holder.key)
+    if current is None or (current.create_revision, current.lease) != (holder.create_revision, holder.lease):
+        raise click.ClickException("that holder no longer has the lock; nothing was revoked")
+    client.lease.revoke(holder.lease, record=True)
     if options.json:
         output.as_json({"name": name, "fence": holder.create_revision, "lease": f"{holder.lease:x}"})
     else:

@@ -36,14 +36,14 @@ def migrate(options: Options, prefix: str, overwrite: bool) -> None:
     The v2 keys are left unchanged. Stop all writers first, because later changes are not copied.
     """
     results = Counter(copied=0, existed=0, expired=0)
-    with options.connect() as client:
-        nodes = _read_nodes(client)
-        keys = sorted(key for key, node in nodes.items() if not node.dir)
-        copier = _Copier(client, overwrite=overwrite)
-        for done, key in enumerate(keys, 1):
-            results[copier.copy(prefix + key, nodes[key].value, _expiration(key, nodes))] += 1
-            if done % REPORT_KEYS == 0:
-                output.problem(f"coord v2 migrate: {done} of {len(keys)} keys")
+    client = options.connect()
+    nodes = _read_nodes(client)
+    keys = sorted(key for key, node in nodes.items() if not node.dir)
+    copier = _Copier(client, overwrite=overwrite)
+    for done, key in enumerate(keys, 1):
+        results[copier.copy(prefix + key, nodes[key].value, _expiration(key, nodes))] += 1
+        if done % REPORT_KEYS == 0:
+            output.problem(f"coord v2 migrate: {done} of {len(keys)} keys")
     if options.json:
         output.as_json(results)
     else:

@@ -178,10 +178,10 @@ def _assemble(
 
     identity, metrics = MemberIdentity(recovered.metadata.cluster_id, recovered.metadata.member_id), Metrics()
     backend = MemoryBackend() if storage is None else storage.backend
-    clock = PauseDetector(environment.monotonic, metrics, lambda pause: state.lessor.lengthen_all(pause))
+    clock = PauseDetector(environment.monotonic, lambda pause: state.lessor.lengthen_all(pause))
     state: StateMachine = _make_state(config, identity, backend, lambda: raft.term, clock)
     raft: RaftDriver = _make_raft(config, environment, recovered, backend, state)
-    log_writer: LogWriter = MemoryLogWriter(metrics)
+    log_writer: LogWriter = MemoryLogWriter()
     disk = None
     if storage is not None:
         recovered_bytes = total_size(recovered.entries)

@@ -38,7 +38,6 @@ from coord.server.peers.protocol import (
     LEASE_RENEW,
     LEASE_TIME_TO_LIVE,
     MEMBERS,
-    OLD_MESSAGES,
     PROMOTE,
     REMOVED,
     SENDER_KEY,
@@ -97,7 +96,6 @@ class PeerService:
     def routes(self) -> list[Route]:
         """Return the routes."""
         return [
-            Route(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
             Route(STATE, self.state, needs_leader=False),
             Route(MEMBERS, self.members, needs_leader=False),
             Route(ADMIT, self.admit, needs_leader=False),

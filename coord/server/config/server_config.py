@@ -434,9 +434,6 @@ class ServerConfig:
             )
         if self.initial_cluster_state == "existing" and len(members) == 1 and not self.join:
             raise ConfigError('--initial-cluster-state "existing" requires the other members in --initial-cluster')
-        self._validate_peers(members)
-
-    def _validate_peers(self, members: dict[str, tuple[str, ...]]) -> None:
         urls = [url for each in members.values() for url in each]
         if len(urls) != len(set(urls)):
             raise ConfigError(f'initial cluster "{self.initial_cluster}" has duplicate URLs')

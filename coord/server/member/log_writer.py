@@ -84,7 +84,6 @@ class WalWriter:
         if not ready.must_sync:
             self._commit = ready.hard_state or self._commit
             return True
-        self._metrics.batch_entries.observe(len(ready.entries))
         if ready.snapshot is not None:
             self.bytes_since_snapshot = 0
         self.bytes_since_snapshot += total_size(ready.entries)
@@ -148,12 +147,7 @@ class MemoryLogWriter:
     batch_bytes = sys.maxsize
     bytes_since_snapshot = 0
 
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
-
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
-        if ready.must_sync:
-            self._metrics.batch_entries.observe(len(ready.entries))
         return True
 
     def record_snapshot(self, mark: SnapshotMetadata) -> None:

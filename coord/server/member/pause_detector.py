@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 from coord.server.runtime.logs import logger
-from coord.server.runtime.metrics import Metrics
 
 _log = logger(__name__)
 
@@ -23,10 +22,9 @@ class PauseDetector:
         extend_leases: Called with the length of each pause in seconds, before `now` returns a post-pause time.
     """
 
-    def __init__(self, clock: Callable[[], float], metrics: Metrics, extend_leases: Callable[[float], None]) -> None:
+    def __init__(self, clock: Callable[[], float], extend_leases: Callable[[float], None]) -> None:
         self._extend_leases = extend_leases
         self._clock = clock
-        self._metrics = metrics
         self._last: float | None = None
 
     def start(self) -> None:
@@ -34,10 +32,7 @@ class PauseDetector:
         self._last = self._clock()
 
     def tick(self) -> None:
-        """Measure event loop lag. Call this every `TICK_SECONDS`."""
-        if self._last is not None:
-            late = self._clock() - self._last - TICK_SECONDS
-            self._metrics.loop_lag_seconds.observe(max(0.0, late))
+        """Show that the loop is running, so that idle time is not taken for a pause. Call this every `TICK_SECONDS`."""
         self.now()
 
     def now(self) -> float:

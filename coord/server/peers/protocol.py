@@ -20,8 +20,6 @@ _SERVICE: Final = "/coord.peer.Peer"
 
 URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
 
-OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
-"""The Raft message RPC of protocol version 1. Served only to give such members a reason for their rejection."""
 LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
 LEASE_TIME_TO_LIVE: Final = Method(
     f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY

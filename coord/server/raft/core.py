@@ -6,7 +6,7 @@ from typing import Any
 
 from coord.server.raft.configuration import Config
 from coord.server.raft.consensus import ReadState, Role
-from coord.server.raft.log import Log, Storage
+from coord.server.raft.log import Log, MemoryStorage
 from coord.server.raft.messages import AFTER_SYNC, Kind, Message
 from coord.server.raft.pending_reads import PendingReads
 from coord.server.raft.settings import Settings
@@ -43,7 +43,7 @@ class Core:
         messages_after_sync: Messages to send once the next `Ready` is durable.
     """
 
-    def __init__(self, settings: Settings, storage: Storage) -> None:
+    def __init__(self, settings: Settings, storage: MemoryStorage) -> None:
         """Start as a follower with the state in `storage`."""
         state, conf = storage.initial_state()
         self.settings = settings

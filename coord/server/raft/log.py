@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata, total_size
 from coord.server.runtime.invariant import invariant
 
@@ -43,7 +41,7 @@ class Log:
 
     __slots__ = ("applied", "committed", "deferred_change", "max_committed_size", "storage", "unstable")
 
-    def __init__(self, storage: Storage, max_committed_size: int) -> None:
+    def __init__(self, storage: MemoryStorage, max_committed_size: int) -> None:
         self.storage = storage
         self.unstable = Unstable(storage.last_index() + 1)
         self.max_committed_size = max_committed_size
@@ -272,54 +270,12 @@ class Unstable:
         self.snapshot = snapshot
 
 
-class Storage(Protocol):
-    """The durable part of the log.
+class MemoryStorage:
+    """The durable part of the log, in memory. It serves reads in front of the write-only WAL.
 
     The core only reads it. The caller writes to it while processing a `Ready`: first the snapshot, then the entries,
     then the hard state.
     """
-
-    def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the hard state and the membership as of the last applied entry."""
-        ...
-
-    def first_index(self) -> int:
-        """Return the index of the first entry. Only the term of the preceding entry is retained."""
-        ...
-
-    def last_index(self) -> int: ...
-
-    def term(self, index: int) -> int:
-        """Return the term of an entry in the range [`first_index` - 1, `last_index`].
-
-        Raises:
-            Compacted: If the entry has been compacted.
-            Unavailable: If `index` is past the end of the log.
-        """
-        ...
-
-    def entries(self, low: int, high: int, max_size: int) -> list[Entry]:
-        """Return the entries in [`low`, `high`), limited to `max_size` bytes of data.
-
-        At least one entry is returned unless the range is empty.
-
-        Raises:
-            Compacted: If the entry at `low` has been compacted.
-            Unavailable: If the log ends before `high`.
-        """
-        ...
-
-    def snapshot(self) -> SnapshotMetadata:
-        """Return the latest snapshot that can be sent. All entries after it are still in the log.
-
-        Raises:
-            SnapshotUnavailable: If the snapshot is temporarily unavailable.
-        """
-        ...
-
-
-class MemoryStorage:
-    """An in-memory log. It serves reads in front of the write-only WAL, and backs diskless members in tests."""
 
     def __init__(self, conf: ConfState | None = None) -> None:
         """Create an empty log with `conf` as the initial configuration."""
@@ -330,15 +286,23 @@ class MemoryStorage:
         self._bytes = 0  # size of the other entries
 
     def initial_state(self) -> tuple[HardState, ConfState]:
+        """Return the hard state and the membership as of the last applied entry."""
         return self.hard_state, self._snapshot.conf
 
     def first_index(self) -> int:
+        """Return the index of the first entry. Only the term of the preceding entry is retained."""
         return self._entries[0].index + 1
 
     def last_index(self) -> int:
         return self._entries[-1].index
 
     def term(self, index: int) -> int:
+        """Return the term of an entry in the range [`first_index` - 1, `last_index`].
+
+        Raises:
+            Compacted: If the entry has been compacted.
+            Unavailable: If `index` is past the end of the log.
+        """
         offset = index - self._entries[0].index
         if offset < 0:
             raise Compacted(index)
@@ -347,6 +311,14 @@ class MemoryStorage:
         return self._entries[offset].term
 
     def entries(self, low: int, high: int, max_size: int) -> list[Entry]:
+        """Return the entries in [`low`, `high`), limited to `max_size` bytes of data.
+
+        At least one entry is returned unless the range is empty.
+
+        Raises:
+            Compacted: If the entry at `low` has been compacted.
+            Unavailable: If the log ends before `high`.
+        """
         first = self._entries[0].index
         if low <= first:
             raise Compacted(low)
@@ -355,6 +327,7 @@ class MemoryStorage:
         return limit_size(self._entries[low - first : high - first], max_size)
 
     def snapshot(self) -> SnapshotMetadata:
+        """Return the latest snapshot that can be sent. All entries after it are still in the log."""
         return self._snapshot
 
     def compaction_index(self, last: int, size: int) -> int:

@@ -8,7 +8,7 @@ from coord.server.raft import election, membership, reading, receiving, replicat
 from coord.server.raft.configuration import ConfChange
 from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, ReadState, Ready, Role, SoftState
 from coord.server.raft.core import Core
-from coord.server.raft.log import Storage
+from coord.server.raft.log import MemoryStorage
 from coord.server.raft.messages import Kind, Message
 from coord.server.raft.pending_reads import ReadRequest
 from coord.server.raft.progress import Progress
@@ -41,7 +41,7 @@ class RaftNode:
     available input before requesting the next batch.
     """
 
-    def __init__(self, settings: Settings, storage: Storage) -> None:
+    def __init__(self, settings: Settings, storage: MemoryStorage) -> None:
         """Start as a follower with the state in `storage`.
 
         Raises:

@@ -11,7 +11,6 @@ from coord._system.processes import resource_usage
 
 _START_TIME = time.time()
 _SECONDS = tuple(0.0001 * 2**n for n in range(17))
-_COUNTS = tuple(float(2**n) for n in range(15))
 
 
 class Histogram:
@@ -19,7 +18,7 @@ class Histogram:
 
     __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self, bounds: tuple[float, ...]) -> None:
+    def __init__(self, bounds: tuple[float, ...] = _SECONDS) -> None:
         self.bounds = bounds
         self.counts = [0] * (len(bounds) + 1)
         self.total = 0.0
@@ -33,10 +32,6 @@ class Histogram:
         """Record one value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
-
-
-def _seconds() -> Histogram:
-    return Histogram(_SECONDS)
 
 
 class Appends:
@@ -82,11 +77,9 @@ class Metrics:
     appends_received: int = 0
     appends: defaultdict[int, Appends] = field(default_factory=lambda: defaultdict(Appends))
     send_failures: Counter[int] = field(default_factory=Counter)  # by recipient
-    round_trip_seconds: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(_seconds))
-    fsync_seconds: Histogram = field(default_factory=_seconds)
-    flush_seconds: Histogram = field(default_factory=_seconds)
-    loop_lag_seconds: Histogram = field(default_factory=_seconds)
-    batch_entries: Histogram = field(default_factory=lambda: Histogram(_COUNTS))
+    round_trip_seconds: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
+    fsync_seconds: Histogram = field(default_factory=Histogram)
+    flush_seconds: Histogram = field(default_factory=Histogram)
 
 
 def process_numbers() -> dict[str, float]:

@@ -36,7 +36,6 @@ from coord.server.peers.protocol import (
     LEASE_RENEW,
     LEASE_TIME_TO_LIVE,
     MEMBERS,
-    OLD_MESSAGES,
     PROMOTE,
     REMOVED,
     SENDER_KEY,
@@ -240,7 +239,7 @@ def test_a_refused_sender_gets_the_reason(tmp_path: Path, key: str, value: str, 
             async with it.dial(metadata) as (reader, _, status):
                 assert status == 403
                 assert reason in (await reader.readline()).decode()
-            call = it.channel.unary_stream(OLD_MESSAGES.path)(b"", metadata=tuple(metadata.items()))
+            call = it.channel.unary_stream(STATE.path)(b"", metadata=tuple(metadata.items()))
             assert reason in await call.details()
 
     asyncio.run(check())

@@ -46,9 +46,8 @@ class Log:
 class TestPauseDetector:
     def setup_method(self) -> None:
         self.time = 100.0
-        self.metrics = Metrics()
         self.extensions: list[float] = []
-        self.detector = PauseDetector(lambda: self.time, self.metrics, self.extensions.append)
+        self.detector = PauseDetector(lambda: self.time, self.extensions.append)
 
     def test_short_delays_extend_no_lease(self) -> None:
         self.detector.start()
@@ -76,7 +75,7 @@ class TestPauseDetector:
 
     def test_a_lease_survives_a_pause_longer_than_its_ttl(self) -> None:
         lessor = Lessor(MemoryBackend())
-        self.detector = PauseDetector(lambda: self.time, self.metrics, lessor.lengthen_all)
+        self.detector = PauseDetector(lambda: self.time, lessor.lengthen_all)
         self.detector.start()
         lessor.promote(self.detector.now(), 0)
         lessor.grant(1, 2, self.detector.now())

@@ -54,7 +54,6 @@ class FakeBackend:
 
 class Marks(MemoryLogWriter):
     def __init__(self) -> None:
-        super().__init__(Metrics())
         self.marks: list[SnapshotMetadata] = []
 
     def record_snapshot(self, mark: SnapshotMetadata) -> None:
