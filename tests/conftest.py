@@ -63,11 +63,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the tests that need an etcd binary, which `make test` excludes, and those that may be repeated."""
+    """Mark the tests that need an etcd binary, which `make test` excludes, and expand the markers of pytest.ini."""
     for item in items:
         kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
         if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
             item.add_marker(pytest.mark.real_etcd)
+        if item.get_closest_marker("drops_guards"):
+            item.add_marker(pytest.mark.filterwarnings("ignore:.* is released, because:RuntimeWarning"))
         if item.get_closest_marker("real_time"):
             item.add_marker(pytest.mark.flaky(reruns=2, only_rerun=f"^{TooSlow.__name__}"))
 
@@ -146,6 +148,14 @@ def _forget_default_client() -> Iterator[None]:
         vars(sync)["_default"] = None
         sync.configured.clear()
         sync.publish()
+
+
+@pytest.fixture(autouse=True)
+def _forget_guards() -> Iterator[None]:
+    """Keep a guard that outlives its test from raising its warning in whichever test runs when it is collected."""
+    yield
+    if guard := sys.modules.get("coord.recipes._base.guard"):
+        guard._live.clear()
 
 
 @pytest.fixture

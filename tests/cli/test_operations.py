@@ -35,6 +35,7 @@ def cli(capsys, endpoint: str, prefix: bytes):
     return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
 
 
+@pytest.mark.no_process_keys("the process key adds a name to the row at an unknown time")
 def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
     lease = client.lease.grant(60).id
     client.put(f"stock/{lease:x}", json.dumps({"host": "\x1b[2J", "pid": 7, "client": "c", "since": 1e99}), lease=lease)

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import coord
+from tests.support.keys import stored
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -26,7 +27,7 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
         join()
     assert acted == [0, 1, 2]
     assert [sorted(each) for each in indexes] == [[0, 1, 2]] * 3
-    assert [item.key for item in client.range("", prefix=True).items] == [b"coord/cyclic-barriers/step/round"]
+    assert [item.key for item in stored(client)] == [b"coord/cyclic-barriers/step/round"]
 
 
 def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
@@ -43,7 +44,7 @@ def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: byte
             with pytest.raises(coord.BarrierBroken):
                 await second
             assert await barrier.is_broken()
-            keys = [item.key for item in (await client.range("", prefix=True)).items]
+            keys = [item.key for item in stored(looker)]
             assert keys == [b"coord/cyclic-barriers/step/round"]
 
     asyncio.run(main())

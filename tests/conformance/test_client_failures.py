@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -16,12 +17,12 @@ import pytest
 from coord._client import address
 from coord._client.client import AsyncClient
 from coord._client.connection import retry
-from coord._core.clock import now
 from coord._core.model import KeyValue, LeaseState
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, OutcomeUnknown, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import Port, ServerProcess
+from tests.support.timing import check_elapsed
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(90)
@@ -107,12 +108,13 @@ def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, kind
         assert unknown <= 1
 
 
+@pytest.mark.real_time("the call must end at its own timeout")
 def test_nobody_there(dead_port: str, kind: str) -> None:
     with any_client(kind, dead_port) as f:
-        began = now()
+        began = time.monotonic()
         with pytest.raises(Unavailable) as caught:
             f.do(f.client.put("a", "b", timeout=1))
-        assert now() - began < 3
+        check_elapsed(began, 3, "the call")
         assert caught.value.attempts > 1
         assert caught.value.endpoint == dead_port
         assert caught.value.outcome_known
@@ -170,17 +172,18 @@ def test_failover_from_a_mute_endpoint(own_server: ServerProcess, mute_port: str
             assert f.do(f.client.get(key(prefix))) is not None
 
 
+@pytest.mark.real_time("the calls must end at their own timeouts")
 def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
     with any_client(kind, own_server.endpoint) as f:
         f.do(f.client.put(key(prefix), "x"))
-        began = now()
+        began = time.monotonic()
         with frozen(own_server):
             with pytest.raises(CallTimeout):
                 f.do(f.client.get(key(prefix), timeout=1))
             # The read found the connection unresponsive, so it is probed first and the write is never sent.
             with pytest.raises((CallTimeout, Unavailable)):
                 f.do(f.client.put(key(prefix), "y", timeout=1))
-        assert now() - began < 6
+        check_elapsed(began, 6, "the calls")
         assert f.do(f.client.get(key(prefix), timeout=20)).text == "x"
 
 

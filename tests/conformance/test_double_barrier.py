@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import coord
+from tests.support.keys import stored
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -30,7 +31,7 @@ def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Cli
         first_in, first_out = log.index(f"in {turn}"), log.index(f"out {turn}")
         assert log[:first_in].count(f"comes {turn}") == 3
         assert log[:first_out].count(f"leaves {turn}") == 3
-    assert not client.range("", prefix=True).items
+    assert not stored(client)
 
 
 def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.Client) -> None:
@@ -40,6 +41,6 @@ def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.
     member.enter()
     entering()
     leaving = in_thread(member.leave)
-    until(lambda: len(client.range("", prefix=True).items) == 1, "one has left")
-    client.lease.revoke(client.range("", prefix=True).items[0].lease)
+    until(lambda: len(stored(client)) == 1, "one has left")
+    client.lease.revoke(stored(client)[0].lease)
     leaving()

@@ -9,6 +9,7 @@ import pytest
 import coord
 from coord._core.shared_leases import MAX_KEYS
 from coord.errors import UsageError
+from tests.support.keys import stored
 from tests.support.servers import ServerProcess
 
 
@@ -32,7 +33,7 @@ def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
 def test_a_revoked_lease_is_replaced(client: coord.Client) -> None:
     client.put("key", ttl="1h")
     client.counter("logins", period="1d").add()
-    for item in list(client.scan("")):
+    for item in stored(client):
         if b"!receipts" not in item.key:
             client.lease.revoke(item.lease)
     client.put("key", ttl="1h")

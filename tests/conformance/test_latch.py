@@ -6,6 +6,7 @@ import pytest
 
 import coord
 from coord.errors import WaitTimeout
+from tests.support.keys import stored
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -26,4 +27,4 @@ def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> Non
     assert client.latch("ready", 12).count_down(3) == 0
     waiting()
     left = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
-    until(lambda: [item.key for item in client.range("", prefix=True).items] == left, "no call is left")
+    until(lambda: [item.key for item in stored(client)] == left, "no call is left")

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import coord
 from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind
+from tests.support.keys import stored
 from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 2  # the minimum TTL with etcd's default election timeout
@@ -36,4 +37,4 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
         assert take(events, 2) == [(VANISHED, "a"), (JOINED, "a")], "it heals"
         until(lambda: [each.metadata for each in seen.members] == [{"role": "y"}], "with its newest metadata")
     assert take(events, 1) == [(LEFT, "a")]
-    assert client.range("", prefix=True).items == (), "nothing is left behind"
+    assert stored(client) == [], "nothing is left behind"

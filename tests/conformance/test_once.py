@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import coord
 from coord.recipes.jobs.runs import RunOutcome
+from tests.support.keys import stored
 from tests.support.waiting import PATIENCE, in_thread
 
 
@@ -20,4 +21,4 @@ def test_one_of_many_runs_it(client: coord.Client, other: coord.Client) -> None:
     run = other.once("migrate").status()
     assert run is not None
     assert (run.outcome, run.attempts, run.result) == (RunOutcome.DONE, 1, 1)
-    assert [item.key for item in client.range("", prefix=True).items] == [b"coord/once/migrate/state"]
+    assert [item.key for item in stored(client)] == [b"coord/once/migrate/state"]

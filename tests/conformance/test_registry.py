@@ -13,6 +13,7 @@ import pytest
 import coord
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.instance import Instance
+from tests.support.keys import stored
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -61,7 +62,7 @@ def test_register_update_deregister(client: coord.Client, other: coord.Client) -
         listener.hears((JOINED, "a:1"), (UPDATED, "a:2"))
     assert other.instances("orders") == ()
     listener.hears((JOINED, "a:1"), (UPDATED, "a:2"), (LEFT, "a:2"))
-    assert client.range("", prefix=True).items == (), "nothing is left behind"
+    assert stored(client) == [], "nothing is left behind"
 
 
 # --- what goes wrong

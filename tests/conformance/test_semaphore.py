@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import coord
+from tests.support.keys import stored
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -43,4 +44,4 @@ def test_one_release_admits_several_waiters(client: coord.Client, other: coord.C
         held.release()
         for permit in [each() for each in waiting]:
             permit.release()
-    assert not list(client.scan(""))
+    assert not stored(client)

@@ -10,6 +10,7 @@ import pytest
 from jupyter_client.manager import start_new_kernel
 
 import coord
+from tests.support.keys import stored
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -46,7 +47,7 @@ def test_works(notebook: Notebook, client: coord.Client) -> None:
     """Blocking calls and `await` work in cells, and an interrupt aborts a waiting call."""
     notebook.run("with coord.lock('stock') as held: held.put('apples', '12')")
     notebook.run("async with coord.aio.lock('stock') as held: await held.put('pears', '5')")
-    assert [item.text for item in client.range("", prefix=True).items] == ["12", "5"]
+    assert [item.text for item in stored(client)] == ["12", "5"]
     with client.lock("stock"):
         waiting = notebook.cells.execute("with coord.lock('stock'): pass")
         until(lambda: client.range("stock/", prefix=True, count_only=True).count == 2, "the cell waits for the lock")

@@ -76,9 +76,10 @@ def wait(api: str, endpoint: str, name: str) -> None:
 
 
 async def keys(stage: Stage, known: set[int]) -> list[str]:
-    """Return the keys on newly granted leases."""
+    """Return the keys of recipes on newly granted leases."""
     found = await stage.do(stage.client.range("", prefix=True, keys_only=True, timeout=20))
-    return [item.name for item in found.items if item.lease and item.lease not in known]
+    leased = [item.name for item in found.items if item.lease and item.lease not in known]
+    return [name for name in leased if not name.startswith("coord/processes/")]
 
 
 def main(api: str, endpoint: str) -> None:

@@ -37,6 +37,7 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
 
 @pytest.mark.parametrize("limit", [2.0, None])
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.drops_guards
 def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None) -> None:
     sandbox = Sandbox()
     client = sandbox.client()

@@ -257,6 +257,7 @@ def test_bytes_are_names_too() -> None:
     assert lock.name == "\\xff\x00"
 
 
+@pytest.mark.drops_guards
 def test_a_session_remembers_no_guard_that_is_gone() -> None:
     client = Sandbox().client()
     lock = Lock(client, "stock")

@@ -127,10 +127,10 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
 @pytest.mark.filterwarnings(
     "ignore:.*was never opened:RuntimeWarning",
     "ignore:coroutine .* was never awaited",
-    "ignore:.*is released, because:RuntimeWarning",
     "ignore::pytest.PytestUnraisableExceptionWarning",  # an exception raised while a generator is being closed is lost
 )
 @pytest.mark.slow
+@pytest.mark.drops_guards
 def test_a_signal_handler_raises(recipe: str) -> None:
     RECIPES[recipe](Client(Sandbox()))  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():
@@ -202,6 +202,7 @@ async def enters(client: AsyncClient, recipe: str) -> None:
 
 
 @pytest.mark.parametrize("recipe", ["awaited registration", *RECIPES])
+@pytest.mark.drops_guards
 def test_a_task_is_cancelled(recipe: str) -> None:
     async def main(sandbox: Sandbox, steps: int) -> bool:
         client = AsyncClient(sandbox)

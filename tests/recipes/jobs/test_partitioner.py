@@ -22,6 +22,8 @@ from tests.recipes.config.stepped import Client
 from tests.support.direct_backend import Sandbox
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.drops_guards  # most tests never close their partitioners
+
 GROUP = b"coord/partitions/orders/"
 
 

@@ -105,6 +105,7 @@ def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> No
         assert sorted(held.keys.values()) == keys(sandbox)
 
 
+@pytest.mark.drops_guards
 def test_an_abandoned_block_releases_all_locks() -> None:
     sandbox = Sandbox()
     client = sandbox.client()

@@ -126,6 +126,7 @@ def test_what_was_lost_is_not_entered_again() -> None:
         assert again.fence > outer.fence
 
 
+@pytest.mark.drops_guards
 def test_abandoned_blocks_release_it_with_the_last_one() -> None:
     sandbox = Sandbox()
     client = sandbox.client()

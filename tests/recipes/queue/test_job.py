@@ -241,7 +241,7 @@ def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseE
 
 def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, max_attempts=4, backoff=0)
-    job_id = mail.put("x")
+    job_id, began = mail.put("x"), time.time()
     for attempt in range(4):
         fail(mail, ValueError(f"number {attempt + 1} " + "!" * 10**6))
     assert mail.revive(job_id)
@@ -254,9 +254,8 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     third, fourth, crash = info.failures
     assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
     assert (fourth.attempt, crash.attempt, crash.error) == (4, 1, "the consumer was lost")
-    assert {(each.host, each.pid, round(each.at - time.time())) for each in info.failures} == {
-        (socket.gethostname(), os.getpid(), 0)
-    }
+    assert {(each.host, each.pid) for each in info.failures} == {(socket.gethostname(), os.getpid())}
+    assert all(began - 1 <= each.at <= time.time() + 1 for each in info.failures)
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
     assert mail.job(job_id) is None

@@ -266,7 +266,7 @@ def test_put_many_says_what_was_enqueued(sandbox: Sandbox) -> None:
 
 def test_jobs_can_be_listed_in_pages_and_read(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 2)
-    mail = mail_queue(sandbox, max_attempts=1)
+    mail, began = mail_queue(sandbox, max_attempts=1), time.time()
     ids = [mail.put(n) for n in range(7)] + [mail.put(delay, delay=delay) for delay in (20, 10)]
     mail.take().nack()
     with mail.take() as taken:
@@ -276,7 +276,8 @@ def test_jobs_can_be_listed_in_pages_and_read(sandbox: Sandbox, monkeypatch: pyt
     first = mail.waiting(limit=3)
     second = mail.waiting(limit=3, after=first.cursor)
     assert (first.jobs + second.jobs, second.cursor) == (tuple(jobs[2:7]), None)
-    assert [(job.value, round(job.due_at - time.time())) for job in mail.delayed().jobs] == [(b"10", 10), (b"20", 20)]
+    assert [job.value for job in mail.delayed().jobs] == [b"10", b"20"]
+    assert all(began - 1 <= job.due_at - int(job.value) <= time.time() + 1 for job in mail.delayed().jobs)
     assert mail.job("0") is None
 
 

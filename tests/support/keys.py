@@ -1,0 +1,10 @@
+"""Listing what a test has left in the store."""
+
+from __future__ import annotations
+
+import coord
+
+
+def stored(client: coord.Client) -> list[coord.KeyValue]:
+    """Return the keys in the client's namespace, except process keys, which last as long as their leases."""
+    return [item for item in client.scan("") if not item.key.startswith(b"coord/processes/")]
