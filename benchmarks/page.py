@@ -66,7 +66,6 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "profile": subject_rows,
     "queues": subject_rows,
     "gaps": subject_rows,
-    "gaps_rc1": subject_rows,
 }
 
 
