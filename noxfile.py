@@ -32,7 +32,8 @@ BIN = Path(sys.executable).parent
 
 COMPUTING, WAITING = "-n2", "-n4"  # more tests fit on two cores if they mostly wait for servers
 BUNDLED = "--servers=bundled"
-UNIT = ["tests", *(f"--ignore=tests/{name}" for name in ("conformance", "e2e", "simulation", "typing")), BUNDLED]
+FOLDERS = {path.parent.name for path in ROOT.glob("tests/*/test_*.py")}
+UNIT = [*(f"tests/{name}" for name in sorted(FOLDERS - {"conformance", "e2e", "simulation", "typing"})), BUNDLED]
 CORE = [
     "tests/e2e/server/test_durability.py",
     *(f"tests/e2e/client/test_{name}.py" for name in ("exit", "fork_recipes", "frozen_holder", "local_server")),
@@ -78,33 +79,18 @@ def lint(session: Session) -> None:
 
 
 @nox.session(tags=["test"])
-def types(session: Session) -> None:
-    """Check the package with mypy, and what type checkers say about its users' code."""
-    install("test")
-    session.run("mypy", "coord")
-    pytest(session, "tests/typing")
-
-
-@nox.session(tags=["test"])
 def unit(session: Session) -> None:
-    """Run the tests that start no child processes."""
+    """Check the types with mypy, and run the tests that start no child processes."""
     install("test")
-    pytest(session, COMPUTING, *UNIT, "-m", "not real_etcd and not slow")
-
-
-@nox.session(tags=["test"])
-def conformance(session: Session) -> None:
-    """Test the wire protocol and the recipes on the bundled server."""
-    install("test")
-    pytest(session, WAITING, "tests/conformance", BUNDLED, "-m", "not real_etcd")
+    pytest(session, COMPUTING, "tests/typing", *UNIT, "-m", "not real_etcd and not slow")  # the longest test first
 
 
 @nox.session(tags=["test"])
 def core(session: Session) -> None:
-    """Test the main promises with real processes: one owner after a kill or a fork, and durable writes."""
+    """Test the protocol and every recipe on the bundled server, and the main promises with real processes."""
     install("test")
-    recipes = "--recipes=lock,election,queue,registry,config"
-    pytest(session, WAITING, *CORE, "tests/e2e/matrix", recipes, BUNDLED, "-m", "not slow")
+    selection = "--recipes=lock,election,queue,registry,config", "-m", "not real_etcd and not slow"
+    pytest(session, WAITING, "tests/e2e/matrix", *CORE, "tests/conformance", BUNDLED, *selection)
 
 
 # --- .ci/run
@@ -189,7 +175,7 @@ def docs(session: Session) -> None:
 
 E2E = "tests/e2e"
 SUITES = {
-    "exhaustive": (COMPUTING, *UNIT, "-m", "slow"),
+    "exhaustive": (WAITING, *UNIT, "tests/conformance", "-m", "slow"),
     "etcd": (WAITING, "tests/conformance", f"{E2E}/server/test_certificate_chains.py", "-m", "real_etcd"),
     "process": (
         *(WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/load", BUNDLED, "-m", "not slow"),

@@ -55,15 +55,17 @@ def etcdctl(server: ServerProcess) -> Callable[..., list[str]]:
 
 
 @pytest.fixture(scope="session")
-def shared_wire(server: ServerProcess) -> Iterator[Wire]:
-    made = Wire(server)
-    yield made
-    made.close()
+def shared_wire(server_kind: str) -> Iterator[Wire]:
+    """Its server has no clients, whose process keys would advance the revision when their leases end."""
+    with make_server(server_kind) as server:
+        made = Wire(server.start())
+        yield made
+        made.close()
 
 
 @pytest.fixture
 def wire(shared_wire: Wire) -> Iterator[Wire]:
-    """A connection to the shared server. Streams opened by the test are closed when it ends."""
+    """A connection to a shared server. Streams opened by the test are closed when it ends."""
     yield shared_wire
     shared_wire.close_streams()
 

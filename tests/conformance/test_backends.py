@@ -21,6 +21,7 @@ def backends_server(server_kind: str) -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.parametrize("backend", KINDS)
+@pytest.mark.no_process_keys("the scenarios count revisions")
 def test_contract(name: str, backend: str, backends_server: ServerProcess, prefix: bytes) -> None:
     bench = make_bench(backend, backends_server.target, namespace=prefix)
     with no_threads_left():

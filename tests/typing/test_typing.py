@@ -15,9 +15,18 @@ FOUND = re.compile(r"^(?P<path>[^:]+):(?P<line>\d+): error: .*\[(?P<code>[\w-]+)
 
 
 def checked(paths: list[Path]) -> dict[Path, set[tuple[int, str]]]:
-    """Return the lines and codes of the errors that strict mypy finds in each file."""
+    """Return the lines and codes of the errors that strict mypy finds in each file. The package must have none."""
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", "--no-error-summary", "--hide-error-context", *map(str, paths)],
+        [
+            sys.executable,
+            "-m",
+            "mypy",
+            "--strict",
+            "--no-error-summary",
+            "--hide-error-context",
+            "coord",
+            *map(str, paths),
+        ],
         capture_output=True,
         text=True,
         cwd=ROOT,
