@@ -16,6 +16,8 @@ from tests.cli.test_main import run
 from tests.style.sources import ROOT
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 
 def shell_blocks(page: str, heading: str) -> list[list[str]]:
     """Return the commands in one section of a guide."""

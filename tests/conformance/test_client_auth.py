@@ -25,7 +25,7 @@ from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.timeout(90), pytest.mark.slow]  # they start many servers
 
 ROOT = {"user": "root", "password": "secret"}
 

@@ -25,7 +25,7 @@ from tests.support.servers import Port, ServerProcess
 from tests.support.timing import check_elapsed
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.timeout(90), pytest.mark.slow]  # they start many servers
 
 
 @pytest.fixture(params=KINDS)

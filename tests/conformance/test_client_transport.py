@@ -18,7 +18,7 @@ from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.authority import Authority
 from tests.support.servers import Port, ServerProcess
 
-pytestmark = pytest.mark.timeout(60)
+pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]  # they start many servers
 
 
 @pytest.fixture(params=KINDS)

@@ -7,6 +7,8 @@ import pytest
 from coord.server.config.flags import find
 from tests.conftest import make_server
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 
 @pytest.fixture
 def run(server_kind):

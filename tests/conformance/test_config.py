@@ -89,6 +89,7 @@ def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
     assert client.range("/app/", prefix=True).items == ()
 
 
+@pytest.mark.slow
 def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., ServerProcess], tmp_path: Path) -> None:
     server = fresh_server()
     cache = tmp_path / "app.json"

@@ -23,6 +23,8 @@ from tests.support.etcdctl import etcdctl
 from tests.support.servers import Port, running
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 ANY = object()  # a value that differs between servers
 
 

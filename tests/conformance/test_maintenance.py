@@ -11,6 +11,8 @@ from tests.conformance.errors import CORRUPT, KEY_NOT_PROVIDED, NO_SPACE
 from tests.conformance.wire import compare, op_delete, op_put, op_range, refused
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 GET, ACTIVATE, DEACTIVATE = 0, 1, 2
 NOSPACE, CORRUPTION = 1, 2
 

@@ -85,6 +85,7 @@ def ties_removed(response: rpc_pb2.RangeResponse, request: rpc_pb2.RangeRequest)
 
 
 @pytest.mark.parametrize("seed", [20, 21])
+@pytest.mark.slow
 def test_random_requests_are_answered_alike(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")

@@ -25,7 +25,8 @@ from tests.support.authority import Authority
 from tests.support.servers import Port
 from tests.support.waiting import sooner_or_later, until
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("newest_rules")]
+# They are slow because they start many servers.
+pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("newest_rules"), pytest.mark.slow]
 
 FLAGS = ("--bcrypt-cost=4", "--unsafe-no-fsync")
 OK = Status(statuses.OK, "")

@@ -35,6 +35,7 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
 
 
 @pytest.mark.surprise(18)
+@pytest.mark.slow
 def test_history_comes_in_batches_of_a_thousand_revisions(fresh):
     wire = fresh()
     for number in range(1501):
