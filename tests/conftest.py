@@ -36,14 +36,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Restore default signal handling, which children inherit: background jobs ignore SIGINT, and nohup SIGHUP.
+    """Restore default signal handling, which children inherit.
 
-    Otherwise signal tests would fail on one machine and pass on another.
+    Background jobs ignore SIGINT and SIGQUIT, and nohup SIGHUP, so signal tests would depend on how pytest was started.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(HANGUP) is signal.SIG_IGN:
-        signal.signal(HANGUP, signal.SIG_DFL)
+    for number in (HANGUP, getattr(signal, "SIGQUIT", HANGUP)):  # Windows has no SIGQUIT
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
     config.pluginmanager.register(FaultInjector())
 
 

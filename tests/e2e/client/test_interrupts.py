@@ -102,6 +102,7 @@ def clients() -> Iterator[tuple[coord.Client, coord.Client]]:
 
 
 @pytest.mark.parametrize("work", [acquired, entered, released, waited_in_vain])
+@pytest.mark.drops_guards
 def test_an_interrupt_anywhere_leaves_no_key(
     clients: tuple[coord.Client, coord.Client], work: Callable[[Lock], None]
 ) -> None:

@@ -27,10 +27,14 @@ PROGRAM = """
 import asyncio, logging, os, sys, time
 import coord
 
-url, style, grace, journal = sys.argv[1:]
+url, style, grace, ttl, journal = sys.argv[1:]
 logging.disable()
 done = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-options = {"ttl": 2, "max_attempts": 20, "backoff": 0.05}
+options = {"ttl": int(ttl), "max_attempts": 20, "backoff": 0.05}
+
+def begin(job):
+    open(f"{journal}.began.{job.item['number']}", "w").close()
+    return job.item["seconds"]
 
 def finish(job):
     if job.item["fails"]:
@@ -38,11 +42,11 @@ def finish(job):
     os.write(done, b"%d " % job.item["number"])
 
 def handle(job):
-    time.sleep(job.item["seconds"])
+    time.sleep(begin(job))
     finish(job)
 
 async def async_handle(job):
-    await asyncio.sleep(job.item["seconds"])
+    await asyncio.sleep(begin(job))
     finish(job)
 
 def consume(client, name, handler):
@@ -65,14 +69,20 @@ else:
 def start(tmp_path: Path) -> Iterator[Start]:
     started: list[subprocess.Popen[bytes]] = []
 
-    def start(url: str, style: str, grace: float = 5) -> subprocess.Popen[bytes]:
-        started.append(subprocess.Popen([sys.executable, "-c", PROGRAM, url, style, str(grace), tmp_path / "done"]))
+    def start(url: str, style: str, grace: float = 5, ttl: int = 2) -> subprocess.Popen[bytes]:
+        arguments = url, style, str(grace), str(ttl), tmp_path / "done"
+        started.append(subprocess.Popen([sys.executable, "-c", PROGRAM, *arguments]))
         return started[-1]
 
     yield start
     for worker in started:
         worker.kill()
         worker.wait()
+
+
+def wait_for_two_handlers(folder: Path) -> None:
+    """The queue's depth would not do: a worker that is stopped during a claim returns the jobs without running them."""
+    until(lambda: len(list(folder.glob("done.began.*"))) == 2, "two handlers run")
 
 
 @pytest.mark.parametrize("style", ["blocking", "asyncio"])
@@ -82,8 +92,8 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
     with coord.connect((server := fresh_server()).endpoint) as client:
         work = client.queue("work")
         work.put_many({"number": n, "seconds": seconds, "fails": False} for n, seconds in enumerate((3600, 1)))
-        worker = start(server.endpoint, style, grace=3)
-        until(lambda: work.depth().taken == 2, "two jobs run")
+        worker = start(server.endpoint, style, grace=3, ttl=30)
+        wait_for_two_handlers(tmp_path)
         worker.terminate()
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
         assert (tmp_path / "done").read_text() == "1 "
@@ -96,11 +106,11 @@ def test_sigterm_stops_all_workers_together(
 ) -> None:
     with coord.connect((server := fresh_server()).endpoint) as client:
         work, other = client.queue("work"), client.queue("other")
-        worker = start(server.endpoint, style, grace=PATIENCE)
+        worker = start(server.endpoint, style, grace=PATIENCE, ttl=30)
         until(lambda: len(client.range("coord/queues/", prefix=True).items) == 2, "both workers are idle")
         work.put({"number": 0, "seconds": 2, "fails": False})
         other.put({"number": 1, "seconds": 3, "fails": False})
-        until(lambda: work.depth().taken == other.depth().taken == 1, "both jobs run")
+        wait_for_two_handlers(tmp_path)
         worker.terminate()
         other.put({"number": 2, "seconds": 0, "fails": False}, delay=1)
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
