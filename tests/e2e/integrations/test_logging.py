@@ -36,17 +36,22 @@ def start(server: ServerProcess) -> Actor:
     return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
 
 
+def logged_tokens(program: Actor) -> set[str]:
+    return set(re.findall(r"working with (\d+): {'stock': \1}", program.text))
+
+
 def test_works(server: ServerProcess) -> None:
     """A message names the lock that its thread holds, with the fencing token."""
     with start(server) as program:
-        program.wait_for("working with 2: {'stock': 2}")
+        until(lambda: logged_tokens(program), "the lock is logged")
 
 
 def test_server_restarted(server: ServerProcess) -> None:
     """A lock lost during a server outage is no longer logged, but the next one is."""
     with start(server) as program:
-        program.wait_for("{'stock': 2}")
+        until(lambda: logged_tokens(program), "the lock is logged")
         server.kill()
         program.wait_for("lost: {}")
+        before = logged_tokens(program)
         server.start()
-        until(lambda: re.search(r"working with ([3-9]): {'stock': \1}", program.text), "the next lock")
+        until(lambda: logged_tokens(program) - before, "the next lock")

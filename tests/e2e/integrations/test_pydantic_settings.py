@@ -111,6 +111,7 @@ def test_server_restarted(web: Web, client: coord.Client, server: ServerProcess)
 
 def test_clean_shutdown(web: Web, client: coord.Client) -> None:
     """SIGTERM stops gunicorn and its worker while they are watching the settings."""
+    assert web.shows(workers=2)
     # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
     until(lambda: len(client.config("/app/").status().processes) == 2, "gunicorn and its worker report")
     web.gunicorn.signal(signal.SIGTERM)
