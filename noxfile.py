@@ -82,15 +82,15 @@ def lint(session: Session) -> None:
 def unit(session: Session) -> None:
     """Check the types with mypy, and run the tests that start no child processes."""
     install("test")
-    pytest(session, COMPUTING, "tests/typing", *UNIT, "-m", "not real_etcd and not slow")  # the longest test first
+    pytest(session, "-n3", "tests/typing", *UNIT, "-m", "not real_etcd and not slow")  # the longest test first
 
 
 @nox.session(tags=["test"])
 def core(session: Session) -> None:
     """Test the protocol and every recipe on the bundled server, and the main promises with real processes."""
     install("test")
-    selection = "--recipes=lock,election,queue,registry,config", "-m", "not real_etcd and not slow"
-    pytest(session, WAITING, "tests/e2e/matrix", *CORE, "tests/conformance", BUNDLED, *selection)
+    matrix = "tests/e2e/matrix", "--recipes=lock,election,queue,registry,config", "-k", "not test_matrix or blocking"
+    pytest(session, WAITING, *matrix, *CORE, "tests/conformance", BUNDLED, "-m", "not real_etcd and not slow")
 
 
 # --- .ci/run
@@ -185,7 +185,7 @@ SUITES = {
     "console": (COMPUTING, f"{E2E}/console"),
     "installations": (COMPUTING, f"{E2E}/installations"),
     "slow": (WAITING, f"{E2E}/cli", f"{E2E}/client", f"{E2E}/server", f"{E2E}/integrations", BUNDLED, "-m", "slow"),
-    "faults": (WAITING, f"{E2E}/matrix", BUNDLED, "-k", "holder-killed or server-restarted"),
+    "faults": (WAITING, f"{E2E}/matrix", BUNDLED),
     "cluster": (
         *(COMPUTING, "--servers=cluster"),
         *(f"tests/conformance/test_{name}.py" for name in ("lock", "election", "queue", "registry", "config")),
@@ -194,7 +194,7 @@ SUITES = {
 RELEASE_SUITES = {
     "releases": (WAITING, "tests/conformance", "--servers=etcd36,etcd35,etcd34"),
     "load": (COMPUTING, f"{E2E}/load", BUNDLED, "-m", "slow"),
-    "matrix": (WAITING, f"{E2E}/matrix"),
+    "matrix": (WAITING, f"{E2E}/matrix", "--servers=etcd"),
 }
 
 

@@ -343,6 +343,7 @@ def url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("name", "client"), [(name, each) for name, row in TABLE.items() for each in row.clients])
+@pytest.mark.slow
 def test_a_callable_runs_to_its_end_or_is_an_error(
     url: str, name: str, client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

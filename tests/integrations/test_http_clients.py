@@ -29,6 +29,8 @@ from coord.integrations.requests import Adapter
 from tests.support.authority import Authority
 from tests.support.waiting import in_thread, until
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 URL = "http://orders.coord.internal/7?all=yes"
 SAFE_URL = "https://orders.coord.internal/7"
 TIMEOUTS = (httpx.TimeoutException, httpx2.TimeoutException, requests.Timeout, TimeoutError)

@@ -19,6 +19,8 @@ from tests.e2e.server.test_monitoring import fetch
 from tests.server.api.test_peer_port import until
 from tests.server.test_three_members import run
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 
 @pytest.fixture(autouse=True)
 def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:

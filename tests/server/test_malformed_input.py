@@ -32,6 +32,8 @@ from coord.server.transport.json_codec import next_message, parse_first
 from coord.server.transport.web import Access, web_handler
 from tests.server.transport.http2.peer import HEADERS, Client, Network
 
+pytestmark = pytest.mark.slow  # they try many inputs
+
 TABLE = Table([Route(methods.KV_PUT, lambda ctx, request: b"")])
 
 # --- HTTP/2

@@ -24,6 +24,8 @@ from tests.server.api.test_peer_port import until
 from tests.server.invariants import queue_bytes
 from tests.server.test_three_members import put, run
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 SHORT_LOG = ("--snapshot-count=5", "--snapshot-catchup-entries=1")
 
 

@@ -23,6 +23,8 @@ from coord.server.server import Server
 from tests.server.api.test_peer_port import until
 from tests.support.servers import Port
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 
 def run(
     directory: Path,

@@ -3,6 +3,8 @@
 import ast
 from collections.abc import Iterator
 
+import pytest
+
 from coord import errors
 from coord.errors import Compacted, CoordError, LeaseLost
 from tests.style.sources import Source, library, report, sample
@@ -25,6 +27,7 @@ def undeclared(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{node.lineno}: {name}({keyword.arg}=…) is not declared in coord/errors.py"
 
 
+@pytest.mark.slow
 def test_attributes_are_declared() -> None:
     report([offence for source in library() for offence in undeclared(source)])
 

@@ -115,6 +115,7 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
     assert len(lives) > 3, "the server never stopped for idleness, so the race was not run"
 
 
+@pytest.mark.slow
 def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer) -> None:
     with python(HOLD) as holder:
         holder.wait_for("fence")
@@ -154,6 +155,7 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a lock that cannot be deleted")
+@pytest.mark.slow
 def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
         held = first.lock("stock", ttl=6).acquire()

@@ -23,6 +23,8 @@ from tests.recipes.config.models import Colour, Db, Level, PydanticDb
 from tests.recipes.config.stepped import Client, config, stored
 from tests.support.direct_backend import Sandbox
 
+pytestmark = pytest.mark.slow  # they try many inputs
+
 TEXT = st.text() | st.sampled_from(["5", "true", '"x"', "[]", "1e999", " 1"])
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
 BYTES = TEXT.map(str.encode)

@@ -401,6 +401,7 @@ def test_an_outage_between_two_requests_loses_no_job(
     assert "may not be stored" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_job_of_a_lost_lease_does_not_affect_later_jobs(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,6 +51,8 @@ from coord.server.transport.grpc_server import GrpcServer
 from tests.support.authority import Authority
 from tests.support.servers import Port
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 STRANGER = 77
 TERM = 50
 

@@ -30,6 +30,8 @@ from tests.server.test_three_members import put, run
 from tests.support.servers import Port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # they start many servers
+
 
 class Site:
     """The directories and the metrics port of a server."""
