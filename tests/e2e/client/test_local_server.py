@@ -29,7 +29,7 @@ pytestmark = pytest.mark.process
 
 PUT = """
 import coord, sys
-with coord.connect(timeout=30) as client:
+with coord.connect(timeout=60) as client:
     client.put(sys.argv[1], "x")
     print("put", sys.argv[1])
 """
@@ -72,7 +72,8 @@ def pid_of(server: LocalServer) -> int:
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
 def test_twenty_processes_started_together_share_one_server(local: LocalServer) -> None:
-    actors = [python(PUT, f"key-{number:02}") for number in range(20)]
+    program = "import os; os.nice(8)" + PUT  # their imports would starve the tests that run beside this one
+    actors = [python(program, f"key-{number:02}") for number in range(20)]
     for actor in actors:
         with actor:
             assert actor.end(120) == 0, actor.text
@@ -175,13 +176,13 @@ def test_only_the_home_directory_decides_where_the_server_is(monkeypatch: pytest
 
 
 def test_stop_keeps_the_data(local: LocalServer) -> None:
-    with coord.connect() as client:
+    with coord.connect(timeout=PATIENCE) as client:
         client.put("kept", "yes")
     pid = pid_of(local)
     assert local.stop() is True
     assert not alive(pid)
     assert local.stop() is False
-    with coord.connect() as client:
+    with coord.connect(timeout=PATIENCE) as client:
         found = client.get("kept")
         assert found is not None
         assert found.text == "yes"
@@ -190,7 +191,7 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
 @pytest.mark.parametrize("allowed", ["", "True"])
 def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
     code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
-    code += "    with coord.connect_as_default() as client: client.get('a')\n"
+    code += "    with coord.connect_as_default(timeout=25) as client: client.get('a')\n"
     with Actor(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as actor:
         assert actor.end() == 0, actor.text
         assert re.findall(r"(\S+) LocalServerNotice", actor.text) == ([] if allowed else ["<string>:4:"])
