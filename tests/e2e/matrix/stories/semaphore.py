@@ -1,4 +1,4 @@
-"""A semaphore with one permit. The permit count remains stored."""
+"""A semaphore with one permit."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
@@ -12,4 +12,4 @@ async def have(stage: Stage) -> None:
     await stage.do(held.release())
 
 
-STORY = Exclusive(have, waiting=3, rest=1)
+STORY = Exclusive(have)
