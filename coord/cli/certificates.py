@@ -19,7 +19,7 @@ try:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID
 except ImportError as error:
-    raise UsageError("creating certificates requires the tls extra: pip install 'coord[tls]'") from error
+    raise UsageError("creating certificates requires cryptography; install coord with its 'tls' extra") from error
 
 _CA_LIFETIME: Final = timedelta(days=3650)
 _LIFETIME: Final = timedelta(days=1825)

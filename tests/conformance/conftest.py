@@ -54,13 +54,17 @@ def etcdctl(server: ServerProcess) -> Callable[..., list[str]]:
     return lambda *words: [path, f"--endpoints={server.endpoint}", *words]
 
 
-@pytest.fixture(scope="session")
-def shared_wire(server_kind: str) -> Iterator[Wire]:
-    """Its server has no clients, whose process keys would advance the revision when their leases end."""
-    with make_server(server_kind) as server:
+def _wire_to_new_server(kind: str, *flags: str) -> Iterator[Wire]:
+    with make_server(kind, flags=flags) as server:
         made = Wire(server.start())
         yield made
         made.close()
+
+
+@pytest.fixture(scope="session")
+def shared_wire(server_kind: str) -> Iterator[Wire]:
+    """A connection to a server that no client uses, since their process keys would change its revision."""
+    yield from _wire_to_new_server(server_kind)
 
 
 @pytest.fixture
@@ -73,10 +77,7 @@ def wire(shared_wire: Wire) -> Iterator[Wire]:
 @pytest.fixture(scope="session")
 def compacted_wire(server_kind: str) -> Iterator[Wire]:
     """A connection to the server that tests may compact."""
-    with make_server(server_kind) as server:
-        made = Wire(server.start())
-        yield made
-        made.close()
+    yield from _wire_to_new_server(server_kind)
 
 
 @pytest.fixture
@@ -88,10 +89,7 @@ def compacting(compacted_wire: Wire) -> Iterator[Wire]:
 
 @pytest.fixture(scope="session")
 def quick_wire(server_kind: str) -> Iterator[Wire]:
-    with make_server(server_kind, flags=QUICK) as server:
-        made = Wire(server.start())
-        yield made
-        made.close()
+    yield from _wire_to_new_server(server_kind, *QUICK)
 
 
 @pytest.fixture

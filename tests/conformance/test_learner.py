@@ -15,7 +15,7 @@ from tests.conftest import make_server
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow  # they start many servers
+pytestmark = pytest.mark.slow  # their servers take long to set up
 
 HEALTH = Method("/grpc.health.v1.Health/Check", rpc_pb2.AuthUserGetRequest, rpc_pb2.AuthUserGetResponse, Kind.UNARY)
 TEXT = "etcdserver: rpc not supported for learner"

@@ -23,7 +23,7 @@ from tests.conformance.differences import BY_CASE
 from tests.conformance.wire import PATIENCE, Wire, compare, op_delete, op_put, op_range, op_txn
 from tests.conftest import make_server
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]  # they start many servers
+pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]  # their servers take long to set up
 
 OK = Status(statuses.OK, "")
 NO_RESPONSE = Status(statuses.OK, "the stream ended without a response")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import coord
+from coord._core.process_key import PROCESSES
 
 
 def stored(client: coord.Client) -> list[coord.KeyValue]:
     """Return the keys in the client's namespace, except process keys, which last as long as their leases."""
-    return [item for item in client.scan("") if not item.key.startswith(b"coord/processes/")]
+    return [item for item in client.scan("") if not item.key.startswith(PROCESSES)]

@@ -191,7 +191,7 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
 @pytest.mark.parametrize("allowed", ["", "True"])
 def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
     code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
-    code += "    with coord.connect_as_default(timeout=25) as client: client.get('a')\n"
+    code += "    with coord.connect_as_default() as client: client.get('a', timeout=25)\n"
     with Actor(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as actor:
         assert actor.end() == 0, actor.text
         assert re.findall(r"(\S+) LocalServerNotice", actor.text) == ([] if allowed else ["<string>:4:"])

@@ -73,7 +73,6 @@ async def claim(backend: Backend, session: Session, name: bytes = b"name") -> Ti
 # --- a server that stands still
 
 
-@pytest.mark.real_time("the callback needs a thread to be scheduled; the state does not, and is simulated")
 def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, client: Client) -> None:
     session = client.session(2)
     reported = threading.Event()
@@ -82,7 +81,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
     began = time.monotonic()
     try:
         assert reported.wait(SECONDS)
-        check_elapsed(began, session.ttl, "reporting the loss")  # the server would keep it for the full TTL
+        assert time.monotonic() - began < session.ttl  # the server would keep it for the full TTL
         assert session.cause == "unreachable"
     finally:
         etcd.resume()

@@ -137,13 +137,11 @@ class Exclusive(Story):
     Args:
         have: The role.
         waiting: Number of keys under the name with one holder and one waiter.
-        rest: Number of keys that remain when the recipe is idle.
     """
 
-    def __init__(self, have: Role, *, waiting: int = 2, rest: int = 0) -> None:
+    def __init__(self, have: Role, *, waiting: int = 2) -> None:
         self.roles = {"have": have}
         self._waiting = waiting
-        self._rest = rest
 
     def _one_has_one_waits(self, cast: Cast) -> tuple[Actor, Actor]:
         first = cast.starts("have")
@@ -160,7 +158,7 @@ class Exclusive(Story):
     def _takes_turn(self, cast: Cast, actor: Actor) -> None:
         actor.wait_for("have")
         self._gives_back(actor)
-        cast.until_keys(self._rest)
+        cast.until_keys(0)
 
     def holder_killed(self, cast: Cast) -> None:
         """The waiter becomes the next holder."""

@@ -255,7 +255,7 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
     assert (fourth.attempt, crash.attempt, crash.error) == (4, 1, "the consumer was lost")
     assert {(each.host, each.pid) for each in info.failures} == {(socket.gethostname(), os.getpid())}
-    assert all(began - 1 <= each.at <= time.time() + 1 for each in info.failures)
+    assert all(began - 0.01 <= each.at <= time.time() + 0.01 for each in info.failures)
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
     assert mail.job(job_id) is None

@@ -277,7 +277,7 @@ def test_jobs_can_be_listed_in_pages_and_read(sandbox: Sandbox, monkeypatch: pyt
     second = mail.waiting(limit=3, after=first.cursor)
     assert (first.jobs + second.jobs, second.cursor) == (tuple(jobs[2:7]), None)
     assert [job.value for job in mail.delayed().jobs] == [b"10", b"20"]
-    assert all(began - 1 <= job.due_at - int(job.value) <= time.time() + 1 for job in mail.delayed().jobs)
+    assert all(began - 0.01 <= job.due_at - int(job.value) <= time.time() + 0.01 for job in mail.delayed().jobs)
     assert mail.job("0") is None
 
 

@@ -209,9 +209,8 @@ class Rules:
         if leader is None or leader.leading != message.term:
             return
         theirs = leader.core.log
-        if max(log.first_index, theirs.first_index) <= index <= log.last_index and not theirs.matches(
-            index, log.term(index)
-        ):
+        comparable = max(log.first_index, theirs.first_index) <= index <= log.last_index
+        if comparable and not theirs.matches(index, log.term(index)):
             raise Violation(f"{member} acknowledges {index} of term {log.term(index)}, which {leader} does not have")
 
     def _check_entries(self, member: Member, before: int, entries: list[Entry]) -> None:
