@@ -76,7 +76,8 @@ class Terminal:
 
 def free_cluster_port() -> int:
     """Find a port for ``coord cluster start``, which also uses five of the 21 ports above it."""
-    for port in range(20000 + os.getpid() % 5000, 30000, 22):
+    # Nothing reserves these ports, so each process has a block of its own, below those of `Port`.
+    for port in range(10000 + os.getpid() % 400 * 22, 20000, 22):
         with suppress(OSError), ExitStack() as stack:
             for offset in (0, 1, 10, 11, 20, 21):
                 stack.enter_context(socket.create_server(("127.0.0.1", port + offset)))

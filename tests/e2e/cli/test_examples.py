@@ -44,7 +44,7 @@ RUNS_UNTIL_INTERRUPTED = {  # what it prints once it works, and the arguments th
 FAILS = {  # nothing runs there
     "local status": "RUNNING",
     "member promote": "in sync with leader",
-    "cluster add-user": "127.0.0.1:1",
+    "cluster add-user": "Connection refused (127.0.0.1:",
 }
 
 
