@@ -51,9 +51,9 @@ def new_failure(attempt: int, cause: BaseException | str) -> JobFailure:
 def _describe(error: BaseException) -> tuple[str, str]:
     try:
         report = traceback.TracebackException.from_exception(error)  # unlike str(error), it survives a broken __str__
-    except Exception:  # noqa: BLE001 - but not always a broken __getattr__, or a NameError from `eval`
+        trace = "".join(line[:MAX_ERROR_LENGTH].rstrip("\n") + "\n" for line in report.format())
+    except Exception:  # noqa: BLE001 - but not always a broken __getattr__, or a SyntaxError whose text is bytes
         return type(error).__name__, ""
-    trace = "".join(line[:MAX_ERROR_LENGTH].rstrip("\n") + "\n" for line in report.format())
     return f"{type(error).__name__}: {report}".removesuffix(": "), trace[-MAX_TRACEBACK_LENGTH:]
 
 

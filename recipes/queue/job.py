@@ -47,7 +47,7 @@ class JobBase(GuardBase, Generic[ItemT]):
     _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
     _on_extend: Callable[[], None] | None = None  # wakes the worker that enforces the visibility timeout
-    _nack_pending = False  # `nack` was called, but its coroutine has not started
+    _nack_pending = False  # `nack` was called, but its coroutine has not ended
 
     def __init__(
         self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
@@ -184,8 +184,10 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
         """
 
         async def send() -> None:
-            self._nack_pending = False
-            await run_async(self._nack(delay, reason, timeout, retry=retry))
+            try:
+                await run_async(self._nack(delay, reason, timeout, retry=retry))
+            finally:
+                self._nack_pending = False
 
         self._nack_pending = True
         return send()

@@ -54,8 +54,10 @@ class Job(JobBase[ItemT], Guard):
         """
 
         def send() -> None:
-            self._nack_pending = False
-            run_blocking(self._nack(delay, reason, timeout, retry=retry))
+            try:
+                run_blocking(self._nack(delay, reason, timeout, retry=retry))
+            finally:
+                self._nack_pending = False
 
         self._nack_pending = True
         return send()

@@ -315,8 +315,31 @@ def test_a_nack_that_is_not_awaited_fails_the_attempt() -> None:
     asyncio.run(main())
 
 
+def test_a_nack_that_is_still_in_flight_is_not_overtaken_by_an_ack(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_response(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        nacks = list[asyncio.Task[None]]()
+
+        async def handle(job: coord.aio.Job) -> None:
+            nacks.append(asyncio.create_task(job.nack()))
+            await asyncio.sleep(0)
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put("x")
+            mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            assert ["not awaited" in job.reason for job in await mail.dead()] == [True]
+
+    monkeypatch.setattr("coord.recipes.queue.job.settle", no_response)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("step", ["from_exception", "format"])
 def test_an_exception_that_cannot_be_formatted_fails_only_its_attempt(
-    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     def broken(*_: object) -> None:
         raise KeyError("__notes__")
@@ -324,7 +347,8 @@ def test_an_exception_that_cannot_be_formatted_fails_only_its_attempt(
     mail = client.queue("mail", max_attempts=1)
     mail.put_many(["fail", "fine"])
     with monkeypatch.context() as patch:
-        patch.setattr("traceback.TracebackException.from_exception", broken)
+        patch.setattr(f"traceback.TracebackException.{step}", broken)
+        patch.setattr(dispatch.logger, "disabled", True)  # unlike other log handlers, pytest's raise such errors
         mail.consume(misbehave).start()
         mail.join(PATIENCE)
     assert [job.reason for job in mail.dead()] == ["KeyError"]
