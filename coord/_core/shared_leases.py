@@ -43,6 +43,8 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
     if ttl + MARGIN_SECONDS + _step(ttl) > LONGEST_TTL:
         return 0
     leases = _leases.of(backend)
+    # Without this limit, slow grants starved most callers: each arrived when they already needed the next lease.
+    wait_until = min(backend.now() + GRANT_WAIT_SECONDS, deadline or math.inf)
     while True:
         now = backend.now()
         expiry = _expiry(now, ttl)
@@ -51,7 +53,7 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
             lease.keys.update(map(hash, keys))  # before the check, so that threads cannot exceed the limit together
             if len(lease.keys) <= MAX_KEYS:
                 return lease.id
-        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf):
+        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, wait_until):
             await backend.sleep(until=now + GRANT_POLL_SECONDS)
             continue
         lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
@@ -63,7 +65,7 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
             # Otherwise the next caller would wait for this grant until its own timeout, and fail in the same way.
             lease.requested_at = -math.inf
             raise
-        leases[expiry] = lease  # If grants are slow, callers are waiting for a later one by now, and would never stop.
+        leases[expiry] = lease  # If grants are slow, another request has replaced it by now.
         return lease.id
 
 

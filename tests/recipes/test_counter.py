@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -248,6 +248,26 @@ def test_a_slow_request_for_a_lease_serves_those_who_wait_for_a_later_one(monkey
         sandbox.clock.advance(GRANT_WAIT_SECONDS + 1)
         second.send(None)
         assert run_blocking(first) == run_blocking(third)
+
+
+def test_a_caller_does_not_wait_for_one_slow_request_after_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+
+    async def slow(ttl: float, *, deadline: float | None) -> int:
+        await asyncio.sleep(0)
+        return 1
+
+    def another_caller_requests() -> None:
+        sandbox.clock.advance(GRANT_WAIT_SECONDS * 0.6)
+        others.enter_context(closing(shared_lease(client, (NUMBER,), 10, client.now()))).send(None)
+
+    monkeypatch.setattr(client, "grant", slow)
+    with ExitStack() as others:
+        another_caller_requests()
+        client.while_waiting = [another_caller_requests] * 10
+        others.enter_context(closing(shared_lease(client, (NUMBER,), 10, None))).send(None)
+    assert len(client.while_waiting) == 8
 
 
 def test_late_copies_of_all_requests_of_an_addition_are_not_applied() -> None:
