@@ -97,8 +97,8 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference(
         "downgrade: begin",
         "INVALID_ARGUMENT",
-        {"etcd34": "UNIMPLEMENTED", **dict.fromkeys(("etcd35", "etcd36", "etcd37"), "accepted")},
-        "there is no older format to downgrade to",
+        {"etcd34": "UNIMPLEMENTED", "etcd35": "UNAVAILABLE", "etcd36": "accepted", "etcd37": "accepted"},
+        "there is no older format to downgrade to; 3.5.36 begins, but never responds",
         ("/etcdserverpb.Maintenance/Downgrade",),
     ),
     Difference(

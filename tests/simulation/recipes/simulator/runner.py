@@ -54,7 +54,7 @@ class Totals:
     def __str__(self) -> str:
         return (
             f"{self.runs} runs, {len(self.traces)} distinct schedules, {self.steps} steps, {self.entered} entries, "
-            f"{self.timeouts} time-outs, {len(self.failures)} violations, {self.leaked} leaked keys"
+            f"{self.timeouts} timeouts, {len(self.failures)} violations, {self.leaked} leaked keys"
         )
 
 
@@ -131,7 +131,7 @@ def run_many(build: Build, seeds: range) -> Totals:
 
 def _chunk(job: tuple[str, int, int]) -> Totals:
     name, first, count = job
-    logging.disable(logging.WARNING)  # the faults cause thousands of warnings
+    logging.disable(logging.ERROR)  # the faults cause thousands of warnings and errors
     return run_many(builder(name), range(first, first + count))
 
 
@@ -159,7 +159,6 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args(arguments)
-    logging.getLogger("coord.queue").setLevel(logging.CRITICAL)  # simulated jobs fail all the time
     began = time.monotonic()
     totals = run(options.scenario, schedules=options.schedules, seed=options.seed, jobs=options.jobs)
     for failed, text in sorted(totals.failures)[:SHOWN]:
