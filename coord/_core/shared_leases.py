@@ -43,29 +43,28 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
     if ttl + MARGIN_SECONDS + _step(ttl) > LONGEST_TTL:
         return 0
     leases = _leases.of(backend)
-    # Without this limit, slow grants starved most callers: each arrived when they already needed the next lease.
-    wait_until = min(backend.now() + GRANT_WAIT_SECONDS, deadline or math.inf)
+    started = backend.now()
+    expiry = _expiry(started, ttl)  # Only once: callers that moved on to later times missed every slow grant.
     while True:
         now = backend.now()
-        expiry = _expiry(now, ttl)
         lease = leases.get(expiry)
         if lease is not None and lease.id:
             lease.keys.update(map(hash, keys))  # before the check, so that threads cannot exceed the limit together
             if len(lease.keys) <= MAX_KEYS:
                 return lease.id
-        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, wait_until):
+        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf):
             await backend.sleep(until=now + GRANT_POLL_SECONDS)
             continue
-        lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
         for past in [each for each in leases.copy() if each < now]:
             leases.pop(past, None)
+        lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
         try:
-            lease.id = await backend.grant(expiry - now, deadline=deadline)
+            lease.id = await backend.grant(expiry - started, deadline=deadline)
         except BaseException:
             # Otherwise the next caller would wait for this grant until its own timeout, and fail in the same way.
             lease.requested_at = -math.inf
             raise
-        leases[expiry] = lease  # If grants are slow, another request has replaced it by now.
+        leases[expiry] = lease  # If grants are slow, callers are waiting for a later one by now, and would never stop.
         return lease.id
 
 

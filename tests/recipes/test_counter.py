@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -232,7 +232,7 @@ def test_a_failed_request_for_a_lease_does_not_delay_the_next_one() -> None:
     assert Counter(client, "stock", period=30).add(timeout=0.3) == 1
 
 
-def test_a_slow_request_for_a_lease_serves_those_who_wait_for_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_request_for_a_lease_serves_those_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     grant = client.grant
@@ -249,25 +249,17 @@ def test_a_slow_request_for_a_lease_serves_those_who_wait_for_a_later_one(monkey
         second.send(None)
         assert run_blocking(first) == run_blocking(third)
 
+    # With a short TTL, new callers need a later lease by the time that the grant arrives.
+    first, second = (shared_lease(client, (NUMBER,), 10, None) for _ in range(2))
+    granted = list[int]()
 
-def test_a_caller_does_not_wait_for_one_slow_request_after_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    sandbox = Sandbox()
-    client = sandbox.client()
+    def grant_late() -> None:
+        sandbox.clock.advance(5)
+        granted.append(run_blocking(first))
 
-    async def slow(ttl: float, *, deadline: float | None) -> int:
-        await asyncio.sleep(0)
-        return 1
-
-    def another_caller_requests() -> None:
-        sandbox.clock.advance(GRANT_WAIT_SECONDS * 0.6)
-        others.enter_context(closing(shared_lease(client, (NUMBER,), 10, client.now()))).send(None)
-
-    monkeypatch.setattr(client, "grant", slow)
-    with ExitStack() as others:
-        another_caller_requests()
-        client.while_waiting = [another_caller_requests] * 10
-        others.enter_context(closing(shared_lease(client, (NUMBER,), 10, None))).send(None)
-    assert len(client.while_waiting) == 8
+    first.send(None)
+    client.while_waiting = [grant_late]
+    assert [run_blocking(second)] == granted
 
 
 def test_late_copies_of_all_requests_of_an_addition_are_not_applied() -> None:
