@@ -129,7 +129,9 @@ class Dispatcher:
         if isinstance(error, CancelledError):
             logger.warning("job %r in queue %r was cancelled", job.id, self._queue)
         elif error is not None:
-            logger.error("attempt %d of job %r in queue %r failed", job.attempts, job.id, self._queue, exc_info=error)
+            with suppress(Exception):  # logging re-raises a RecursionError from formatting, which stalled the worker
+                text = "attempt %d of job %r in queue %r failed"
+                logger.error(text, job.attempts, job.id, self._queue, exc_info=error)
         if job.state in ENDED:
             self._free(job)
         else:

@@ -47,7 +47,7 @@ class JobBase(GuardBase, Generic[ItemT]):
     _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`"
 
     _on_extend: Callable[[], None] | None = None  # wakes the worker that enforces the visibility timeout
-    _nack_pending = False  # `nack` was called, but its coroutine has not ended
+    _rejected = False  # `nack` was called, whether or not it took effect
 
     def __init__(
         self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
@@ -102,8 +102,8 @@ class JobBase(GuardBase, Generic[ItemT]):
 
     def _check_awaited(self) -> None:
         """Refuse to acknowledge a job that its consumer meant to reject."""
-        if self._nack_pending:
-            raise UsageError("job.nack() was not awaited; in a thread, raise an exception instead")
+        if self._rejected and self.state not in ENDED:
+            raise UsageError("job.nack() failed or was not awaited; in a thread, raise an exception instead")
 
     def _backoff(self, error: BaseException | None) -> float:
         return self._claim.requeuer.backoff.delay(self.attempts, error)
@@ -184,10 +184,7 @@ class AsyncJob(JobBase[ItemT], AsyncGuard):
         """
 
         async def send() -> None:
-            try:
-                await run_async(self._nack(delay, reason, timeout, retry=retry))
-            finally:
-                self._nack_pending = False
+            await run_async(self._nack(delay, reason, timeout, retry=retry))
 
-        self._nack_pending = True
+        self._rejected = True
         return send()

@@ -54,10 +54,7 @@ class Job(JobBase[ItemT], Guard):
         """
 
         def send() -> None:
-            try:
-                run_blocking(self._nack(delay, reason, timeout, retry=retry))
-            finally:
-                self._nack_pending = False
+            run_blocking(self._nack(delay, reason, timeout, retry=retry))
 
-        self._nack_pending = True
+        self._rejected = True
         return send()

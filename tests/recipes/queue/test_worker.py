@@ -348,7 +348,6 @@ def test_an_exception_that_cannot_be_formatted_fails_only_its_attempt(
     mail.put_many(["fail", "fine"])
     with monkeypatch.context() as patch:
         patch.setattr(f"traceback.TracebackException.{step}", broken)
-        patch.setattr(dispatch.logger, "disabled", True)  # unlike other log handlers, pytest's raise such errors
         mail.consume(misbehave).start()
         mail.join(PATIENCE)
     assert [job.reason for job in mail.dead()] == ["KeyError"]
