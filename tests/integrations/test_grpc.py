@@ -84,8 +84,10 @@ def test_every_kind_of_address_gets_calls_despite_a_proxy(
     called: set[str] = set()
     with ExitStack() as stack:
         for host in hosts:
-            address = stack.enter_context(serving(host=host, ready=partial(called.add, host)))
-            coord_client.register("orders", address).open()
+            # With "localhost:0", gRPC picks a port on ::1, and omits 127.0.0.1 if that port is in use there.
+            ip = "127.0.0.1" if host == "localhost" else host
+            address = stack.enter_context(serving(host=ip, ready=partial(called.add, host)))
+            coord_client.register("orders", address.replace(ip, host)).open()
         coord_client.register("orders", "localhost:not-a-port").open()
         check = stack.enter_context(channel("orders")).unary_unary(CHECK)
         until(lambda: check(b"") and called == hosts, "every instance has had a call")
