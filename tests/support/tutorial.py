@@ -28,6 +28,7 @@ class Terminal:
     def __init__(self, folder: Path, name: str, environment: dict[str, str]) -> None:
         self.folder, self.log, self.environment = folder, folder / f"{name}.log", dict(environment)
         self.process: subprocess.Popen[bytes] | None = None
+        self.command = ""
         self.matched: set[int] = set()
 
     def run(self, command: str) -> None:
@@ -37,6 +38,7 @@ class Terminal:
             name, _, value = words[1].partition("=")
             self.environment[name] = value
             return
+        self.command = command
         self.matched.clear()
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
@@ -61,10 +63,13 @@ class Terminal:
         pattern = r"\S+".join(map(re.escape, VARIABLE.split(" ".join(shown.split()))))
 
         def find() -> str | None:
+            exited = self.process is not None and self.process.poll() is not None
             for number, line in enumerate(self.log.read_text().splitlines()):
                 if number not in self.matched and re.fullmatch(pattern, " ".join(line.split())):
                     self.matched.add(number)
                     return line
+            if exited and self.command == "coord locks":  # a program says that it is waiting just before it does
+                self.run(self.command)
             return None
 
         try:
