@@ -96,7 +96,7 @@ if TYPE_CHECKING:
     from coord.errors import Unavailable as Unavailable
     from coord.errors import UsageError as UsageError
     from coord.errors import WaitTimeout as WaitTimeout
-    from coord.recipes._blocking._base.guard import Guard as Guard
+    from coord.recipes._blocking._base.ownership.guard import Guard as Guard
     from coord.recipes._blocking.config.config import Config as Config
     from coord.recipes._blocking.election.election import Election as Election
     from coord.recipes._blocking.election.leadership import Leadership as Leadership

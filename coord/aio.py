@@ -70,7 +70,7 @@ if TYPE_CHECKING:
         UsageError,
         WaitTimeout,
     )
-    from coord.recipes._base.guard import AsyncGuard as Guard
+    from coord.recipes._base.ownership.guard import AsyncGuard as Guard
     from coord.recipes.config.config import AsyncConfig as Config
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.election.election import AsyncElection as Election

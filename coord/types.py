@@ -44,15 +44,15 @@ if TYPE_CHECKING:
         WatchEvent,
     )
     from coord.recipes._base.client import Background
-    from coord.recipes._base.events import HistoryEvent
-    from coord.recipes._base.fencing import AsyncFencedTxn
-    from coord.recipes._base.guard import AsyncGuardEvent
-    from coord.recipes._base.members import ChangeKind
-    from coord.recipes._base.owner import OwnerInfo
-    from coord.recipes._base.processes import ProcessInfo
-    from coord.recipes._base.snapshot import RangeSnapshot
-    from coord.recipes._blocking._base.fencing import FencedTxn
-    from coord.recipes._blocking._base.guard import GuardEvent
+    from coord.recipes._base.history.events import HistoryEvent
+    from coord.recipes._base.history.processes import ProcessInfo
+    from coord.recipes._base.ownership.fencing import AsyncFencedTxn
+    from coord.recipes._base.ownership.guard import AsyncGuardEvent
+    from coord.recipes._base.ownership.owner import OwnerInfo
+    from coord.recipes._base.views.members import ChangeKind
+    from coord.recipes._base.views.snapshot import RangeSnapshot
+    from coord.recipes._blocking._base.ownership.fencing import FencedTxn
+    from coord.recipes._blocking._base.ownership.guard import GuardEvent
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
     from coord.recipes._blocking.barriers.event import Event

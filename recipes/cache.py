@@ -21,8 +21,8 @@ from coord.errors import WaitTimeout
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.snapshot import Pairs, RangeSnapshot, SnapshotMirror
-from coord.recipes._base.view import AsyncLiveView
+from coord.recipes._base.views.snapshot import Pairs, RangeSnapshot, SnapshotMirror
+from coord.recipes._base.views.view import AsyncLiveView
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """A shared counter whose updates are applied exactly once, even if responses are lost.
 
-Additions are appended to a log, so they never conflict; see `coord.recipes._base.change_log`. Other updates use
-compare-and-swap.
+Additions are appended to a log, so they never conflict; see `coord.recipes._base.exactly_once.change_log`. Other
+updates use compare-and-swap.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import OutOfBounds
-from coord.recipes._base.change_log import SECOND, ChangeLog, Period
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
+from coord.recipes._base.exactly_once.change_log import SECOND, ChangeLog, Period
 
 
 class Bounds(NamedTuple):

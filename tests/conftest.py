@@ -155,7 +155,7 @@ def _forget_default_client() -> Iterator[None]:
 def _forget_guards() -> Iterator[None]:
     """Keep a guard that outlives its test from raising its warning in whichever test runs when it is collected."""
     yield
-    if guard := sys.modules.get("coord.recipes._base.guard"):
+    if guard := sys.modules.get("coord.recipes._base.ownership.guard"):
         guard._live.clear()
 
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._base.guard import AsyncGuard
+    from coord.recipes._base.ownership.guard import AsyncGuard
     from coord.recipes.barriers.barrier import AsyncBarrier
     from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier
     from coord.recipes.barriers.event import AsyncEvent

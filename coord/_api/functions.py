@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._blocking._base.guard import Guard
+    from coord.recipes._blocking._base.ownership.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
     from coord.recipes._blocking.barriers.event import Event

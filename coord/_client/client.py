@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from coord._client.history.result import EventHistory
     from coord._client.operations.findings import Finding
     from coord._client.operations.inventory import Inventory
-    from coord.recipes._base.processes import ProcessInfo
+    from coord.recipes._base.history.processes import ProcessInfo
     from coord.recipes.locks.graph import LockGraph
 
 
@@ -579,7 +579,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
-        from coord.recipes._base.processes import parse_processes
+        from coord.recipes._base.history.processes import parse_processes
 
         try:
             return parse_processes((await self.range(PROCESSES, prefix=True, timeout=timeout)).items)

@@ -16,7 +16,7 @@ from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Command
 from coord.errors import PermissionDenied
-from coord.recipes._base.events import format_time
+from coord.recipes._base.history.events import format_time
 
 if TYPE_CHECKING:
     from coord import Client

@@ -17,7 +17,7 @@ from coord.cli.parsing import DURATION, Command
 from coord.errors import LockLost, LockTimeout
 
 if TYPE_CHECKING:
-    from coord.recipes._blocking._base.guard import Guard
+    from coord.recipes._blocking._base.ownership.guard import Guard
 
 NOT_ACQUIRED = 75  # EX_TEMPFAIL: try again later
 LOST = 76

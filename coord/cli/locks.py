@@ -11,7 +11,7 @@ from coord.cli.options import Options
 from coord.cli.parsing import Command
 
 if TYPE_CHECKING:
-    from coord.recipes._base.processes import ProcessInfo
+    from coord.recipes._base.history.processes import ProcessInfo
     from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph, LockState, LockWait
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import RecipeClient
-    from coord.recipes._blocking._base.guard import Guard
+    from coord.recipes._blocking._base.ownership.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
     from coord.recipes._blocking.barriers.event import Event

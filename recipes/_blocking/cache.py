@@ -14,8 +14,8 @@ from coord._core.waiting import Mailbox
 from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.snapshot import RangeSnapshot
-from coord.recipes._blocking._base.view import LiveView
+from coord.recipes._base.views.snapshot import RangeSnapshot
+from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.cache import CacheChange, CacheMirror
 
 

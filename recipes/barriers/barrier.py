@@ -30,8 +30,8 @@ from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, 
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import all_of, looks_like_contender, own_range
+from coord.recipes._base.ownership.wait_queue import Waiter
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Waiter
 from coord.recipes._base.waiting import WaitLimit, wait_limit
 
 MAX_PARTIES: Final = 100

@@ -4,7 +4,7 @@ The count is stored in ``coord/latches/<name>/count`` and is changed exactly onc
 also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
 
 After a lost response, the count alone cannot show whether a decrement was applied, because other clients may have
-changed it since. Each decrement therefore also writes a receipt; see `coord.recipes._base.receipts`.
+changed it since. Each decrement therefore also writes a receipt; see `coord.recipes._base.exactly_once.receipts`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from coord._core.validation import check_int
 from coord.errors import OutcomeUnknown, UsageError
 from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.exactly_once.receipts import Receipt
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.receipts import Receipt
+from coord.recipes._base.ownership.wait_queue import PositionLost, with_session
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import PositionLost, with_session
 from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_on
 from coord.recipes.barriers.event import wait_for_key
 

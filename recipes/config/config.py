@@ -26,8 +26,8 @@ from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.names import check_text
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.state_file import StateFile
-from coord.recipes._base.view import AsyncLiveView, FollowTask
+from coord.recipes._base.views.state_file import StateFile
+from coord.recipes._base.views.view import AsyncLiveView, FollowTask
 from coord.recipes.config.checks import check_texts
 from coord.recipes.config.history import (
     ConfigDifference,

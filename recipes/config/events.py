@@ -7,7 +7,7 @@ from typing import Final
 
 from coord._core.keys import as_text
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.events import (
+from coord.recipes._base.history.events import (
     OUTSIDE,
     Decoder,
     HistoryEvent,

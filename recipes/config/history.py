@@ -14,10 +14,10 @@ from coord._core.backend import Backend
 from coord._core.model import KeyValue
 from coord.errors import RevisionNotFound
 from coord.ops import Get, Txn
-from coord.recipes._base.actions import with_user
-from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.history.actions import with_user
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
+from coord.recipes._base.views.frozen import freeze_fields
 from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 
 

@@ -25,10 +25,10 @@ from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.keys import ROOT, all_of, own_range
-from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier, read_keys
-from coord.recipes._base.view import FollowTask
+from coord.recipes._base.views.mirror import Mirror
+from coord.recipes._base.views.view import FollowTask
 from coord.recipes.config.checks import Published, describe_processes
 from coord.recipes.config.schema import Record, describe_rejection
 from coord.recipes.config.state import ConfigMirror, ConfigState

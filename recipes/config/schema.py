@@ -48,7 +48,7 @@ from typing import (
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes._base.frozen import FrozenDict, FrozenList, FrozenSet
+from coord.recipes._base.views.frozen import FrozenDict, FrozenList, FrozenSet
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter

@@ -12,7 +12,7 @@ from coord._core.backend import Backend
 from coord._core.backoff import exponential_delay
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid, ConfigLost
-from coord.recipes._base.mirror import DiffMirror
+from coord.recipes._base.views.mirror import DiffMirror
 from coord.recipes.config.history import ConfigDifference
 from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 from coord.recipes.config.sources import Layers

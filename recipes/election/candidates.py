@@ -10,8 +10,8 @@ from coord._core.backend import Backend
 from coord._core.keys import as_text
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes._base.keys import all_of, is_contender
-from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.ownership.owner import OwnerInfo, parse_owner
+from coord.recipes._base.views.mirror import Mirror
 
 NOTHING_REPORTED: Final = object()
 """An observer's state before its first report. None cannot be used, because it means that there is no leader."""

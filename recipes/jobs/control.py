@@ -11,9 +11,9 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Op, Put, Txn
-from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.history.actions import record_action
+from coord.recipes._base.ownership.owner import OwnerInfo, parse_owner
 from coord.recipes._base.records import PARSE_ERRORS
 from coord.recipes.jobs.every import Cron, EveryKeys, Interval, parse_schedule
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run

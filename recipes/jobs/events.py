@@ -7,8 +7,8 @@ from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import UsageError
-from coord.recipes._base.events import Decoder, HistoryEvent, Leases, new_event, prefix_in, split_key
-from coord.recipes._base.processes import ProcessInfo
+from coord.recipes._base.history.events import Decoder, HistoryEvent, Leases, new_event, prefix_in, split_key
+from coord.recipes._base.history.processes import ProcessInfo
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 
 _EVERY: Final = b"every"

@@ -37,9 +37,9 @@ from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
 from coord.recipes._base.keys import all_of, milliseconds, quoted
-from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
+from coord.recipes._base.views.mirror import Mirror
 
 logger = logging.getLogger("coord.progress")
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from coord._core.model import KeyValue
 from coord.recipes._base.keys import writers_of
-from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes._base.ownership.owner import OwnerInfo, parse_owner
 from coord.recipes.locks.permits import count_admitted, parse_demand
 
 

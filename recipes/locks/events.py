@@ -10,10 +10,10 @@ from typing import Final
 
 from coord._core.keys import as_text
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in
+from coord.recipes._base.history.events import OUTSIDE, Decoder, HistoryEvent, Leases, new_event, prefix_in
+from coord.recipes._base.history.processes import ProcessInfo
 from coord.recipes._base.keys import HANDED_OVER, RWLOCKS, SEMAPHORES, WaitQueueId, wait_queue_of, writers_of
-from coord.recipes._base.owner import OwnerInfo, parse_owner
-from coord.recipes._base.processes import ProcessInfo
+from coord.recipes._base.ownership.owner import OwnerInfo, parse_owner
 from coord.recipes.locks.permits import count_admitted, parse_demand
 
 _KINDS: Final = {b"": "lock", RWLOCKS: "rwlock", SEMAPHORES: "semaphore"}

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from coord.recipes._base.owner import with_fields
+from coord.recipes._base.ownership.owner import with_fields
 
 _DEMAND: Final = re.compile(rb'"limit":([0-9]{1,9}),"permits":([0-9]{1,9})}$')
 

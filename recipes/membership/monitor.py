@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.members import by_age
-from coord.recipes._base.mirror import async_follow
 from coord.recipes._base.names import check_text
-from coord.recipes._base.snapshot import Pairs
+from coord.recipes._base.views.members import by_age
+from coord.recipes._base.views.mirror import async_follow
+from coord.recipes._base.views.snapshot import Pairs
 from coord.recipes.membership.party import PartyMember, PartyMirrorBase
 
 

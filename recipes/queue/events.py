@@ -7,8 +7,8 @@ from typing import Final
 
 from coord._core.keys import as_text
 from coord._core.model import EventKind, WatchEvent
-from coord.recipes._base.events import Decoder, HistoryEvent, new_event, prefix_in, split_key
-from coord.recipes._base.processes import ProcessInfo
+from coord.recipes._base.history.events import Decoder, HistoryEvent, new_event, prefix_in, split_key
+from coord.recipes._base.history.processes import ProcessInfo
 from coord.recipes.queue.failure import JobFailure, parse_failure
 
 _QUEUES: Final = b"queues"

@@ -17,10 +17,10 @@ from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, t
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import CoordError, PutIncomplete, QueueEmpty, QueueFull, UsageError, WaitTimeout
-from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
+from coord.recipes._base.history.actions import record_action
 from coord.recipes._base.keys import quoted
-from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.ownership.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._base.waiting import AcquireOptions, WaitLimit, wait_limit, wait_on
 from coord.recipes.queue.admin import discard_job, purge_jobs, revive_job

@@ -11,8 +11,8 @@ from coord._core.backend import Backend
 from coord._core.model import KeyValue
 from coord.errors import CallTimeout, Compacted
 from coord.ops import Delete, Txn
+from coord.recipes._base.ownership.wait_queue import PositionLost, WaitQueue, deletions_of, election_rules
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import PositionLost, WaitQueue, deletions_of, election_rules
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.requeue import Requeuer
 

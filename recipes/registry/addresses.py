@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from coord.recipes._base.members import by_age
+from coord.recipes._base.views.members import by_age
 from coord.recipes.registry.instance import LEAVING, Instance
 
 

@@ -17,7 +17,7 @@ from typing import Final, Literal, get_args
 from coord._core.backoff import exponential_delay
 from coord.errors import NoInstances, UsageError
 from coord.recipes._base.names import check_text
-from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.registry.instance import Instance
 from coord.recipes.registry.panic_mode import NONE_RETAINED
 

@@ -20,11 +20,11 @@ from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import CallTimeout, NoInstances, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.members import ChangeKind, MemberMirror, by_age, member_changes
 from coord.recipes._base.names import check_text_mapping
-from coord.recipes._base.snapshot import Pairs
-from coord.recipes._base.state_file import StateFile
-from coord.recipes._base.view import AsyncLiveView, FollowTask
+from coord.recipes._base.views.members import ChangeKind, MemberMirror, by_age, member_changes
+from coord.recipes._base.views.snapshot import Pairs
+from coord.recipes._base.views.state_file import StateFile
+from coord.recipes._base.views.view import AsyncLiveView, FollowTask
 from coord.recipes.registry.addresses import AddressIndex
 from coord.recipes.registry.balance import Balance, BalanceName, Picker
 from coord.recipes.registry.drain import Drain, parse_drain

@@ -19,9 +19,9 @@ from coord._core.model import KeyValue
 from coord._core.validation import check_int, check_number
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN, check_member
-from coord.recipes._base.frozen import FrozenDict
 from coord.recipes._base.names import check_stable, check_text, check_text_mapping
 from coord.recipes._base.records import encode_json, none_if_invalid
+from coord.recipes._base.views.frozen import FrozenDict
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 UP: Final = "up"

@@ -48,8 +48,8 @@ def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client
 
 
 def test_the_oldest_records_are_deleted(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes._base.actions.KEPT_ACTIONS", 3)
-    monkeypatch.setattr("coord.recipes._base.actions._BATCH", 2)
+    monkeypatch.setattr("coord.recipes._base.history.actions.KEPT_ACTIONS", 3)
+    monkeypatch.setattr("coord.recipes._base.history.actions._BATCH", 2)
     for name in "abcdef":
         client.periodic_job(name).pause()
     assert [each["name"] for each in records(client)] == ["e", "f"]

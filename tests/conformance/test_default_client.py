@@ -9,7 +9,7 @@ import threading
 import pytest
 
 import coord.aio
-from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.ownership.guard import AsyncGuard
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 

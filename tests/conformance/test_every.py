@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 import coord
-from coord.recipes._blocking._base.guard import Guard
+from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes.jobs.runs import RunOutcome
 from tests.support.waiting import PATIENCE, until
 

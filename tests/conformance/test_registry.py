@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.registry.instance import Instance
 from tests.support.keys import stored
 from tests.support.servers import ServerProcess

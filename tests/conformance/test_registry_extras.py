@@ -9,7 +9,7 @@ import pytest
 
 import coord
 from coord.cli.main import main
-from coord.recipes._base.view import STALE_SECONDS
+from coord.recipes._base.views.view import STALE_SECONDS
 from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until

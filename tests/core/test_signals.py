@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 import coord
-from coord.recipes._blocking._base.guard import Guard
+from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes.election.leadership import AsyncLeadership
 

@@ -13,7 +13,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.shared_leases import GRANT_WAIT_SECONDS, shared_lease
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds, UsageError
 from coord.ops import Get
-from coord.recipes._base.change_log import CACHED_NAMES
+from coord.recipes._base.exactly_once.change_log import CACHED_NAMES
 from coord.recipes._blocking.counter import Counter
 from coord.recipes.counter import StoredCounter
 from tests.recipes.faults import lose_responses, place_with_wall_clock

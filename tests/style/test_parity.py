@@ -80,7 +80,10 @@ def drift(blocking: type, asynchronous: type) -> list[str]:
 
 def test_twins_have_the_same_names_and_signatures():
     pairs = twins()
-    assert ("coord.recipes._base.guard:BlockGuard", "coord.recipes._base.guard:AsyncBlockGuard") in pairs
+    assert (
+        "coord.recipes._base.ownership.guard:BlockGuard",
+        "coord.recipes._base.ownership.guard:AsyncBlockGuard",
+    ) in pairs
     report([offence for one, other in pairs for offence in drift(load(one), load(other))])
 
 

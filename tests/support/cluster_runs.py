@@ -33,7 +33,7 @@ _COUNTED: Final = {*FAULTS, "with_faults", "replays"}
 
 _CONFORMANCE: Final = ROOT / "tests" / "conformance"
 _AS_USERS: Final = re.compile(r"^import coord$", re.MULTILINE)
-_OWN_WRITES: Final = (("recipes/_base/fencing.py", "_commit"), ("recipes/stm.py", "_commit"))
+_OWN_WRITES: Final = (("recipes/_base/ownership/fencing.py", "_commit"), ("recipes/stm.py", "_commit"))
 
 
 def kind_of(item: pytest.Item) -> str:

@@ -10,7 +10,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown
 from coord.ops import Txn
-from coord.recipes._base.fencing import FencedTxnBase
+from coord.recipes._base.ownership.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from tests.support.cluster_runs import (
     MIN_TESTS_WITH_FAULTS,

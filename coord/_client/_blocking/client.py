@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 if TYPE_CHECKING:
     from coord._client.operations.inventory import Inventory
 if TYPE_CHECKING:
-    from coord.recipes._base.processes import ProcessInfo
+    from coord.recipes._base.history.processes import ProcessInfo
 if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
 
@@ -504,7 +504,7 @@ class Client(ClientBase, Recipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
-        from coord.recipes._base.processes import parse_processes
+        from coord.recipes._base.history.processes import parse_processes
 
         try:
             return parse_processes((self.range(PROCESSES, prefix=True, timeout=timeout)).items)

@@ -8,10 +8,10 @@ from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord._core.process_key import PROCESSES
-from coord.recipes._base.action_events import ActionDecoder, with_broken_locks
-from coord.recipes._base.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of
+from coord.recipes._base.history.action_events import ActionDecoder, with_broken_locks
+from coord.recipes._base.history.events import OUTSIDE, Decoder, HistoryEvent, Leases, family_of
+from coord.recipes._base.history.processes import parse_processes
 from coord.recipes._base.keys import is_reserved
-from coord.recipes._base.processes import parse_processes
 from coord.recipes.config.events import ConfigDecoder
 from coord.recipes.jobs.events import PeriodicJobDecoder
 from coord.recipes.locks.events import LockDecoder

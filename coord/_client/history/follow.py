@@ -14,7 +14,7 @@ from coord._core.error_groups import TRANSIENT
 from coord._core.model import WatchEvent
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, Compacted, UsageError
-from coord.recipes._base.events import HistoryEvent
+from coord.recipes._base.history.events import HistoryEvent
 
 PART_SECONDS: Final = 0.25
 

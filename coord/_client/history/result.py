@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from coord.errors import UsageError
-from coord.recipes._base.events import HistoryEvent, format_time
+from coord.recipes._base.history.events import HistoryEvent, format_time
 
 HistoryStart = Literal["start", "compaction", "limit"]
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from coord._wire.extensions_pb2 import TimesResponse
-from coord.recipes._base.events import valid_time
+from coord.recipes._base.history.events import valid_time
 
 _CAUSES: Final[dict[int, str]] = {TimesResponse.EXPIRED: "expired", TimesResponse.REVOKED: "revoked"}
 

@@ -44,7 +44,7 @@ class AsyncLeases(Checked):
         if not record:
             await self._caller.run(calls.revoke(lease), timeout)
             return
-        from coord.recipes._base.actions import read_contenders, record_action
+        from coord.recipes._base.history.actions import read_contenders, record_action
 
         backend = self._client._backend
         contenders: Sequence[tuple[str, int]] = ()

@@ -20,10 +20,10 @@ from coord.errors import ClosedError, ConfigConflict, ConfigInvalid, CoordError,
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.names import check_text
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.state_file import StateFile
-from coord.recipes._base.view import FollowTask
+from coord.recipes._base.views.state_file import StateFile
+from coord.recipes._base.views.view import FollowTask
 from coord.recipes._blocking._base.failures import try_call
-from coord.recipes._blocking._base.view import LiveView
+from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.config.checks import check_texts
 from coord.recipes.config.config import DEFAULT_KEEP, Changes, T, logger
 from coord.recipes.config.history import (

@@ -12,7 +12,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.error_groups import TRANSIENT
 from coord._core.subtasks import call_in_subtask, ended_itself
 from coord.errors import ClosedError, ClusterReset, LeadershipLost, NotOwner
-from coord.recipes._base.guard import lost_on_close
+from coord.recipes._base.ownership.guard import lost_on_close
 from coord.recipes._base.retry import grace_period_end
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes.election.leader_only import MAX_RESTART_SECONDS, Campaign, R, _restart_delay, logger

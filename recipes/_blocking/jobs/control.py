@@ -10,9 +10,9 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Op, Put, Txn
-from coord.recipes._base.actions import record_action
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.owner import parse_owner
+from coord.recipes._base.history.actions import record_action
+from coord.recipes._base.ownership.owner import parse_owner
 from coord.recipes.jobs.control import PeriodicJobStatus, describe_schedule
 from coord.recipes.jobs.every import EveryKeys
 from coord.recipes.jobs.runs import RunOutcome, parse_run

@@ -16,8 +16,8 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ForkedError
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._blocking._base.guard import Guard
-from coord.recipes._blocking._base.view import LiveView
+from coord.recipes._blocking._base.ownership.guard import Guard
+from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.jobs.partitioner import (
     _CLOSE_SECONDS,
     MAX_SHARDS,

@@ -16,7 +16,7 @@ from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes._blocking._base.ephemeral import Ephemeral
-from coord.recipes._blocking._base.view import LiveView
+from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror, new_member, party_prefix
 
 

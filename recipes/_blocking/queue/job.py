@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._blocking._base.guard import Guard
+from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes.queue.job import ItemT, JobBase
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox, in_thread
 from coord.errors import NoInstances
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.members import by_age
 from coord.recipes._base.names import check_text_mapping
-from coord.recipes._base.state_file import StateFile
-from coord.recipes._base.view import FollowTask
-from coord.recipes._blocking._base.view import LiveView
+from coord.recipes._base.views.members import by_age
+from coord.recipes._base.views.state_file import StateFile
+from coord.recipes._base.views.view import FollowTask
+from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.registry.balance import Balance, BalanceName, Picker
 from coord.recipes.registry.discover import SAVE_SECONDS, InstanceChange, InstanceMirror, _as_bytes, logger
 from coord.recipes.registry.instance import Instance, service_prefix, to_json

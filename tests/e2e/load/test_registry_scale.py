@@ -10,7 +10,7 @@ import pytest
 
 import coord
 from coord.ops import Put
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.registry.instance import Instance, new_instance
 from tests.support import servers
 

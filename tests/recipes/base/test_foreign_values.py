@@ -11,7 +11,7 @@ import pytest
 
 from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.recipes._base.owner import parse_owner
+from coord.recipes._base.ownership.owner import parse_owner
 from coord.recipes.config.history import ChangeMetadata, is_written_by, parse_entry
 from coord.recipes.config.schema import json_or_text
 from coord.recipes.jobs import progress as part

@@ -13,7 +13,7 @@ import pytest
 from coord._core.model import LeaseState
 from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
 from coord.ops import Get, value
-from coord.recipes._blocking._base.guard import Guard
+from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
 from tests.support.direct_backend import Sandbox
 from tests.support.waiting import in_thread, until

@@ -11,7 +11,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClusterReset, Unavailable
 from coord.ops import Delete, Put, Txn
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import Instance, new_instance
 from coord.recipes.registry.panic_mode import PanicMode

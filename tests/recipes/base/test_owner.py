@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
+from coord.recipes._base.ownership.owner import OwnerInfo, describe_caller, parse_owner
 
 
 class Client:

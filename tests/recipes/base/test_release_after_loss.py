@@ -11,7 +11,7 @@ import pytest
 from coord._client.backend import CLEANUP_SECONDS
 from coord.errors import LeadershipLost, LockLost, OutcomeUnknown
 from coord.ops import Delete, Txn
-from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.members import ChangeKind
-from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes._base.views.members import ChangeKind
+from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import new_instance, parse_instance
 from tests.support.direct_backend import Sandbox

@@ -18,9 +18,9 @@ import coord
 from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache
-from coord.recipes._base import change_log, receipts
-from coord.recipes._base import contended as taking
-from coord.recipes._base import view as live
+from coord.recipes._base.exactly_once import change_log, receipts
+from coord.recipes._base.ownership import contended as taking
+from coord.recipes._base.views import view as live
 from coord.recipes._blocking.election import election, leadership
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.rlock import RLock

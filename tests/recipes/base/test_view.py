@@ -9,7 +9,7 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
-from coord.recipes._base.view import FollowTask
+from coord.recipes._base.views.view import FollowTask
 
 
 class Follower:

@@ -12,7 +12,7 @@ import pytest
 from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout
 from coord.ops import Delete, Txn
-from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.ownership.guard import AsyncGuard
 from coord.recipes.locks.lock import AsyncLock
 from tests.support.direct_backend import DirectBackend, Sandbox
 

@@ -12,7 +12,7 @@ import pytest
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
 from coord.errors import PermissionDenied, UsageError, WaitTimeout
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._blocking.membership.monitor import Monitor
 from coord.recipes._blocking.membership.party import Party
 from coord.recipes.membership.monitor import (

@@ -18,8 +18,8 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable, UsageError
 from coord.ops import Delete, Put, Txn
-from coord.recipes._base.members import ChangeKind
-from coord.recipes._base.view import FollowTask
+from coord.recipes._base.views.members import ChangeKind
+from coord.recipes._base.views.view import FollowTask
 from coord.recipes._blocking.membership.party import Party
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration

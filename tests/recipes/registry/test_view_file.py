@@ -11,7 +11,7 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, RequestRefused, Unavailable
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance

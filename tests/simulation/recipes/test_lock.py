@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.ownership.guard import GuardBase
 from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimClient

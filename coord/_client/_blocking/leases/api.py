@@ -45,7 +45,7 @@ class Leases(Checked):
         if not record:
             self._caller.run(calls.revoke(lease), timeout)
             return
-        from coord.recipes._base.actions import read_contenders, record_action
+        from coord.recipes._base.history.actions import read_contenders, record_action
 
         backend = self._client._backend
         contenders: Sequence[tuple[str, int]] = ()

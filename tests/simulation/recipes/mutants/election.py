@@ -10,7 +10,7 @@ from coord._core.backend import WatchTarget
 from coord._core.model import EventKind
 from coord.errors import Compacted
 from coord.ops import Get
-from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.views.mirror import Mirror
 from coord.recipes.election.candidacy import Candidacy
 from coord.recipes.election.candidates import NOTHING_REPORTED, Observer, as_leader, parse_candidate, parse_candidates
 from tests.simulation.recipes.mutants import lock as lock_mutants

@@ -16,7 +16,7 @@ from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.cache import CacheChange, CacheMirror
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario

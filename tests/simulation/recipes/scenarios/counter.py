@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds
-from coord.recipes._base.change_log import SECOND
+from coord.recipes._base.exactly_once.change_log import SECOND
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient

@@ -23,7 +23,7 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind, MonitorMirror
 from coord.recipes.membership.party import (
     AsyncMembership,

@@ -17,7 +17,7 @@ from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError
-from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.views.mirror import Mirror
 from coord.recipes.jobs.progress import (
     ENDED,
     AsyncReporter,

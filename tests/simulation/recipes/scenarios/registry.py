@@ -24,7 +24,7 @@ from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CheckFailed
-from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.health import Check, CheckRun, HealthChecker
 from coord.recipes.registry.instance import LEAVING, UP, Instance, new_instance, service_prefix, to_json

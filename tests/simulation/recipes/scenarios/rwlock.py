@@ -10,9 +10,9 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import both_of, writers_of
-from coord.recipes._base.wait_queue import QueueRules, WaitQueue, reader_rules, writer_rules
+from coord.recipes._base.ownership.guard import GuardBase
+from coord.recipes._base.ownership.wait_queue import QueueRules, WaitQueue, reader_rules, writer_rules
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient

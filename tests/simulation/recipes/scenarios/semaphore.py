@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coord._core.model import EventKind, WatchEvent
-from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import permits_of
-from coord.recipes._base.wait_queue import QueueRules, permit_rules
+from coord.recipes._base.ownership.guard import GuardBase
+from coord.recipes._base.ownership.wait_queue import QueueRules, permit_rules
 from coord.recipes.locks.permits import Demand
 from coord.recipes.locks.semaphore import PermitQueue
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, stands_in_line

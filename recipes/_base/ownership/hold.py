@@ -1,7 +1,7 @@
 """A hold: the keys that one acquisition owns, and what this process knows about them.
 
-Algorithms acquire and return holds. A guard (`coord.recipes._base.guard`) is the application's view of one. Several
-locks are one hold with several keys, and a reentrant lock is one hold with several guards.
+Algorithms acquire and return holds. A guard (`coord.recipes._base.ownership.guard`) is the application's view of one.
+Several locks are one hold with several keys, and a reentrant lock is one hold with several guards.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
-from coord.recipes._base.snapshot import Pairs, RangeSnapshot, SnapshotMirror
+from coord.recipes._base.views.snapshot import Pairs, RangeSnapshot, SnapshotMirror
 
 
 class Member(Protocol):

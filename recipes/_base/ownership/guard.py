@@ -1,7 +1,7 @@
 """Guards: the proof of ownership that the holder of a lock, a permit, a job or leadership receives.
 
 A guard uses only the local clock to determine whether ownership is still guaranteed. Its writes are also checked by the
-server; see `coord.recipes._base.fencing`.
+server; see `coord.recipes._base.ownership.fencing`.
 
 `GuardBase` contains all non-blocking logic. `BlockGuard` and `AsyncBlockGuard` differ in how they notify the holder of
 a loss. `AsyncGuard` adds the remaining public methods.
@@ -36,9 +36,9 @@ from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
 from coord.ops import Compare
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.fencing import AsyncFencedTxn
-from coord.recipes._base.handover import detach
-from coord.recipes._base.hold import Hold, call_weakly
+from coord.recipes._base.ownership.fencing import AsyncFencedTxn
+from coord.recipes._base.ownership.handover import detach
+from coord.recipes._base.ownership.hold import Hold, call_weakly
 from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.lock")

@@ -17,7 +17,7 @@ from coord._core.model import DEFAULT, TxnResult
 from coord.errors import LeaseLost
 from coord.ops import Compare, Txn
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.hold import Hold
+from coord.recipes._base.ownership.hold import Hold
 
 
 class _Guard(Protocol):

@@ -32,10 +32,10 @@ from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord._core.shared_leases import forget_shared_leases, has_shared_lease, shared_lease
 from coord.errors import CoordError, LeaseNotFound, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing, unchanged
+from coord.recipes._base.exactly_once.receipts import Receipt
 from coord.recipes._base.keys import ROOT, own_range
-from coord.recipes._base.receipts import Receipt
+from coord.recipes._base.ownership.wait_queue import PositionLost, with_session
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes._base.wait_queue import PositionLost, with_session
 from coord.recipes._base.waiting import AcquireOptions
 
 S = TypeVar("S")

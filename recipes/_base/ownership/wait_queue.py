@@ -23,8 +23,8 @@ from coord._core.model import Joined, KeyValue, TxnResult
 from coord._core.ops import Join
 from coord.errors import CallTimeout, ClosedError, ClusterReset, ForkedError, LeaseLost, LockTimeout
 from coord.ops import Get, Order, Target, Txn
-from coord.recipes._base.hold import Hold, OwnedKey
 from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_of, writers_of
+from coord.recipes._base.ownership.hold import Hold, OwnedKey
 from coord.recipes._base.retry import Retrier, timeout_error
 from coord.recipes._base.waiting import AcquireOptions
 

@@ -10,8 +10,8 @@ from typing import ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
 from coord._core.model import KeyValue, WatchEvent
+from coord.recipes._base.history.processes import ProcessInfo
 from coord.recipes._base.keys import ROOT, own_range
-from coord.recipes._base.processes import ProcessInfo
 
 OUTSIDE: Final = b""
 """The family of the keys that are not below ``coord/``."""

@@ -17,7 +17,7 @@ from weakref import WeakSet
 from coord._core.backend import Backend
 from coord._core.keys import to_bytes
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.mirror import DiffMirror, logger
+from coord.recipes._base.views.mirror import DiffMirror, logger
 
 V = TypeVar("V")
 C = TypeVar("C")

@@ -20,12 +20,12 @@ from coord._core.keys import as_text
 from coord._core.model import TxnResult
 from coord.errors import LockLost, UsageError
 from coord.ops import Get, Put, Txn
-from coord.recipes._base.hold import Hold, OwnedKey, has_value, owns
 from coord.recipes._base.keys import HANDED_OVER
-from coord.recipes._base.owner import parse_owner, with_fields
+from coord.recipes._base.ownership.hold import Hold, OwnedKey, has_value, owns
+from coord.recipes._base.ownership.owner import parse_owner, with_fields
+from coord.recipes._base.ownership.wait_queue import Waiter, with_session
 from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import Waiter, with_session
 from coord.recipes._base.waiting import AcquireOptions
 
 _TOKEN: Final = re.compile(r"([0-9a-f]{16}):([!-~]+/-?[0-9a-f]+-[0-9a-f]+)")

@@ -1,0 +1,1 @@
+"""Writes that are applied exactly once, even if a response is lost."""

@@ -1,0 +1,1 @@
+"""The events of the history, and the records that they are derived from."""

@@ -1,0 +1,1 @@
+"""Acquiring, holding and handing over keys."""

@@ -1,0 +1,1 @@
+"""In-memory copies of key ranges, kept current by a watch."""
