@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -20,9 +19,10 @@ from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coord import aio
+from coord._core.logs import SafeLogger
 from coord.errors import LockLost, UsageError
 
-logger = logging.getLogger("coord.fastapi")
+logger = SafeLogger("coord.fastapi")
 
 SCOPE_KEY: Final = "coord.locks"
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import threading
 import time
@@ -25,6 +24,7 @@ from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, timeout_seconds
+from coord._core.logs import SafeLogger
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
@@ -32,7 +32,7 @@ from coord._core.subtasks import calling_task, ended_itself
 from coord._core.waiting import Listeners, Mailbox, OneShotEvent, join
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
-logger = logging.getLogger("coord.background")
+logger = SafeLogger("coord.background")
 
 
 STOP_SECONDS: Final = 2.0

@@ -17,7 +17,6 @@ The generated blocking classes use the counterparts without ``async_``, which ac
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
@@ -25,9 +24,10 @@ from functools import partial
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeVar, overload
 
+from coord._core.logs import SafeLogger
 from coord.errors import UsageError
 
-logger = logging.getLogger("coord.background")
+logger = SafeLogger("coord.background")
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,8 +11,9 @@ from typing import Final
 
 from coord._core.callables import call, check_inline
 from coord._core.clock import now
+from coord._core.logs import SafeLogger
 
-logger = logging.getLogger("coord.events")
+logger = SafeLogger("coord.events")
 
 
 @dataclass(frozen=True, slots=True)

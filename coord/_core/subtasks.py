@@ -7,14 +7,14 @@ only in a task that runs no user code: before Python 3.13, a `TaskGroup` whose c
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import Callable
 from typing import Any, Final
 
 from coord._core.callables import async_call, call
+from coord._core.logs import SafeLogger
 
-logger = logging.getLogger("coord.background")
+logger = SafeLogger("coord.background")
 
 _parents: Final[dict[asyncio.Task[Any], asyncio.Task[Any]]] = {}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
@@ -10,6 +9,7 @@ from typing import Any, Final, Generic, TypeVar
 from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.backoff import exponential_delay
+from coord._core.logs import SafeLogger
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid, ConfigLost
 from coord.recipes._base.views.mirror import DiffMirror
@@ -18,7 +18,7 @@ from coord.recipes.config.keys import KeyRanges, Texts, changed_fields
 from coord.recipes.config.sources import Layers
 from coord.recipes.config.update import clear_path
 
-logger = logging.getLogger("coord.config")
+logger = SafeLogger("coord.config")
 T = TypeVar("T")
 
 

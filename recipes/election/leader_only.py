@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial, wraps
 from types import MethodType
@@ -13,6 +12,7 @@ from coord._core.backoff import exponential_delay, jittered
 from coord._core.callables import async_call
 from coord._core.coroutines import run_async
 from coord._core.error_groups import TRANSIENT
+from coord._core.logs import SafeLogger
 from coord._core.subtasks import async_call_in_subtask, ended_itself
 from coord.errors import ClosedError, ClusterReset, LeadershipLost, NotOwner
 from coord.recipes._base.client import Background
@@ -20,7 +20,7 @@ from coord.recipes._base.ownership.guard import async_lost_on_close
 from coord.recipes._base.retry import grace_period_end
 from coord.recipes.election.leadership import AsyncLeadership
 
-logger = logging.getLogger("coord.background")
+logger = SafeLogger("coord.background")
 P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)

@@ -7,7 +7,6 @@ starts as UNHEALTHY, as with Kubernetes readiness probes, and receives no reques
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -16,10 +15,11 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.callables import async_completed, completed, is_async
 from coord._core.durations import Duration, seconds
+from coord._core.logs import SafeLogger
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, CheckFailed, UsageError
 
-logger = logging.getLogger("coord.registry")
+logger = SafeLogger("coord.registry")
 
 DEFAULT_TIMEOUT_SECONDS: Final = 5.0
 

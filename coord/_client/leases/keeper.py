@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import operator
 import secrets
@@ -23,11 +22,12 @@ from coord._client.unexpected import unexpected
 from coord._core.clock import now as system_clock
 from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
+from coord._core.logs import SafeLogger
 from coord._core.process_key import put_process_key
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
 from coord.ops import Txn
 
-logger = logging.getLogger("coord.keeper")
+logger = SafeLogger("coord.keeper")
 
 IDLE_SESSIONS = 4  # unused leases that are kept, so that a program with a few fixed TTLs needs no further grants
 IDLE_SECONDS = 5.0  # the others are revoked once they have been unused for this long

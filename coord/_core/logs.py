@@ -1,0 +1,40 @@
+"""The logger of code that reports the application's exceptions."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import traceback
+from contextlib import suppress
+from typing import Any
+
+
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that never raises, and logs only the type of an exception that cannot be formatted.
+
+    `logging` drops such a record or raises, which would end the background task that reports the failure.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(logging.getLogger(name))
+
+    def log(self, level: int, msg: object, *args: object, exc_info: Any = None, **kwargs: Any) -> None:
+        """Log a message. `exc_info` is an exception, or True for the one that is being handled."""
+        if not self.isEnabledFor(level):
+            return
+        error = sys.exception() if exc_info is True else exc_info
+        if error is not None and not _can_format(error):
+            msg, error = f"{msg}: {type(error).__name__}", None
+        args = tuple(each if _can_format(each) else type(each).__name__ for each in args)
+        with suppress(Exception):  # a failure of the log has nowhere to be reported
+            self.logger.log(level, msg, *args, exc_info=error, stacklevel=2, **kwargs)
+
+
+def _can_format(value: object) -> bool:
+    try:
+        if isinstance(value, BaseException):
+            str(value)
+            traceback.format_exception(value)
+    except Exception:  # noqa: BLE001 - raised by a __str__ or __getattr__ of the application
+        return False
+    return True
