@@ -22,7 +22,7 @@ from concurrent.futures import Executor
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Final, Literal, ParamSpec, Self, TypeVar
+from typing import Any, ClassVar, Final, Literal, NamedTuple, ParamSpec, Self, TypeVar
 
 from coord._core import events
 from coord._core.backend import Backend, Session
@@ -58,6 +58,23 @@ _retained: Final[dict[int, object]] = {}
 """What keeps the results of ``acquire()`` and ``campaign()`` and their clients alive, by the guard's serial number."""
 
 
+class LockTerms(NamedTuple):
+    """What a lock or a semaphore adds to its guard.
+
+    Attributes:
+        acquirer: The thread or task that acquired it, or the owner of a reentrant lock.
+        scopes: Identifies the locks that the guard holds.
+        max_hold: The limit on the holding time, in seconds.
+    """
+
+    acquirer: object = None
+    scopes: Collection[bytes] = ()
+    max_hold: float | None = None
+
+
+NO_TERMS: Final = LockTerms()
+
+
 class GuardBase(Checked):
     """Proof of ownership. Guards are returned by recipes and should not be instantiated directly."""
 
@@ -68,19 +85,20 @@ class GuardBase(Checked):
 
     _released = False
     _loss_cause = ""  # set when the release finds that ownership had been lost
-    _max_hold: float | None = None  # the duration with which `extend` restarts that limit
+    _max_hold: float | None = None  # the duration with which `extend` restarts the limit on the holding time
     _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
-    _acquirer: object = None  # the thread or task that acquired a lock, or the owner of a reentrant lock
-    _scopes: Collection[bytes] = ()  # identifies the locks that this guard holds
     _report_end: events.EmitEnd | None = None
     _executor: Executor | None = None  # runs `to_thread`; None for the event loop's default executor
 
-    def __init__(self, hold: Hold, name: str, on_lost: Callable[[Any], object] | None = None) -> None:
+    def __init__(
+        self, hold: Hold, name: str, on_lost: Callable[[Any], object] | None = None, terms: LockTerms = NO_TERMS
+    ) -> None:
         self.name = name
         self._serial = next(_serials)  # orders guards, even those that share a fencing token
         self._hold = hold
+        self._terms = terms
         self._on_lost = on_lost
         self._releasable = [True]  # popping is atomic, so only one of two concurrent releases proceeds
         self._waiters: list[tuple[Callable[[], bool], Callable[[], None]]] = []
@@ -94,6 +112,8 @@ class GuardBase(Checked):
         _live[self._serial] = reference
         self._unsubscribe = partial(_call_all, hold.on_lost(partial(call_weakly, reference, GuardBase._notify_loss)))
         cleanups.append(self._unsubscribe)
+        if terms.max_hold is not None:
+            self._limit_hold(terms.max_hold)
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.name!r} {self.state.name} fence={self.fence} left={self.remaining():.1f}s>"
@@ -218,7 +238,7 @@ class GuardBase(Checked):
         self._wake_waiters()
 
     def _notify_loss(self) -> None:
-        """Notify the holder of the loss, once. This may run in the keepalive thread, so it must not block."""
+        """Notify the holder of the loss, once. This may run in the keeper's thread, so it must not block."""
         if not self._notified and not self._released:
             self._notified, cause = True, self.cause
             _forget(self._serial)
@@ -290,7 +310,7 @@ class GuardBase(Checked):
             owned = backend.hand_over(ticket, hold.value)
             token = await detach(Retrier(backend, deadline), hold, hold.value, ttl) if owned else None
             if token is None:
-                self._loss_cause = self._hold.session.cause or ("revoked" if owned else "overdue")
+                self._loss_cause = hold.session.cause or ("revoked" if owned else "overdue")
                 raise self._loss()
         except BaseException:
             await backend.withdraw(ticket)
@@ -342,7 +362,13 @@ def live_guards(scopes: Collection[bytes]) -> list[GuardBase]:
     """Return the guards through which this process holds any of these locks."""
     guards = (reference() for reference in _live.copy().values())
     wanted = set(scopes)
-    return [each for each in guards if each and not wanted.isdisjoint(each._scopes) and each.state not in ENDED]
+    return [each for each in guards if each and not wanted.isdisjoint(each._terms.scopes) and each.state not in ENDED]
+
+
+def own_guards(backend: Backend, terms: LockTerms) -> list[GuardBase]:
+    """Return the guards through which the acquirer of `terms` already holds any of its locks, with this client."""
+    guards = live_guards(terms.scopes)
+    return [each for each in guards if each._hold.backend is backend and each._terms.acquirer == terms.acquirer]
 
 
 class AsyncGuardEvent(Checked):
@@ -425,9 +451,11 @@ class AsyncBlockGuard(GuardBase):
     _cancelled = False  # whether this guard cancelled the task
     _callback: asyncio.Future[Any] | None = None  # keeps a running `on_lost` alive
 
-    def __init__(self, hold: Hold, name: str, on_lost: Callable[[Any], object] | None = None) -> None:
+    def __init__(
+        self, hold: Hold, name: str, on_lost: Callable[[Any], object] | None = None, terms: LockTerms = NO_TERMS
+    ) -> None:
         self._loop = asyncio.get_running_loop()
-        super().__init__(hold, name, on_lost)
+        super().__init__(hold, name, on_lost, terms)
 
     async def __aenter__(self) -> Self:
         self.check()

@@ -40,11 +40,25 @@ RECIPES: dict[str, Callable[[Any], Any]] = {
     "read lock": lambda client: client.rwlock("stock").read(),
     "election": lambda client: client.election("leader").lead("me"),
     "once": lambda client: client.once("migrate"),
+    "rlock": lambda client: client.rlock("stock"),
+    "unique": lambda client: client.unique("report"),
+    "adopt": lambda client: client.adopt(client.prepared),
+    "queue.take": lambda client: client.queue("mail").take(),
 }
+
+PREPARATIONS: dict[str, Callable[[Any], object]] = {
+    "adopt": lambda other: other.lock("stock").acquire().detach(ttl=60),
+    "queue.take": lambda other: other.queue("mail").put("hello"),
+}
+"""What another client does first. The recipe finds the result in `client.prepared`."""
+
+
+def prepare(sandbox: Sandbox, recipe: str) -> object:
+    return PREPARATIONS[recipe](Client(sandbox, number=2)) if recipe in PREPARATIONS else None
 
 
 def left_behind(sandbox: Sandbox) -> list[bytes]:
-    """Return the leased keys once the keepers have finished their pending work."""
+    """Return the keys on the first client's leases, once the keepers have finished their pending work."""
     found: list[bytes] = []
     for collect in (bool, gc.collect):  # slower than everything else, and rarely needed
         collect()
@@ -52,7 +66,7 @@ def left_behind(sandbox: Sandbox) -> list[bytes]:
             client.keep()
             sandbox.clock.advance(2)
             client.keep()
-        found = [item.key for item in sandbox.server.range(Get(b"\0", b"\0")).items if item.lease]
+        found = [item.key for item in sandbox.server.range(Get(b"\0", b"\0")).items if item.lease >> 16 == 1]
         if not found:
             break
     return found
@@ -104,9 +118,10 @@ class Handler:
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
     """The test decides when its background tasks run."""
 
-    def __init__(self, sandbox: Sandbox) -> None:
-        super().__init__(sandbox, 1)
+    def __init__(self, sandbox: Sandbox, recipe: str = "", number: int = 1) -> None:
+        super().__init__(sandbox, number)
         sandbox.clients.append(self)
+        self.prepared = prepare(sandbox, recipe)
         self.programs: list[Any] = []
         self.stopped: list[Any] = []
 
@@ -132,10 +147,10 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
 @pytest.mark.slow
 @pytest.mark.drops_guards
 def test_a_signal_handler_raises(recipe: str) -> None:
-    RECIPES[recipe](Client(Sandbox()))  # imports the recipe; an interrupted import can leave its lock held
+    RECIPES[recipe](Client(Sandbox(), recipe))  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():
         sandbox = Sandbox()
-        client = Client(sandbox)
+        client = Client(sandbox, recipe)
         handler = Handler(number)
         with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
             pass
@@ -156,9 +171,10 @@ def test_a_signal_handler_raises(recipe: str) -> None:
 class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
     """Every request and wait yields to the event loop, so that the task can be cancelled there."""
 
-    def __init__(self, sandbox: Sandbox) -> None:
+    def __init__(self, sandbox: Sandbox, prepared: object) -> None:
         super().__init__(sandbox, 1)
         sandbox.clients.append(self)
+        self.prepared = prepared
         self.programs = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str) -> Any:
@@ -204,8 +220,8 @@ async def enters(client: AsyncClient, recipe: str) -> None:
 @pytest.mark.parametrize("recipe", ["awaited registration", *RECIPES])
 @pytest.mark.drops_guards
 def test_a_task_is_cancelled(recipe: str) -> None:
-    async def main(sandbox: Sandbox, steps: int) -> bool:
-        client = AsyncClient(sandbox)
+    async def main(sandbox: Sandbox, prepared: object, steps: int) -> bool:
+        client = AsyncClient(sandbox, prepared)
         task = asyncio.create_task(enters(client, recipe) if recipe in RECIPES else awaits(client))
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -217,7 +233,7 @@ def test_a_task_is_cancelled(recipe: str) -> None:
 
     for steps in itertools.count():
         sandbox = Sandbox()
-        over = asyncio.run(main(sandbox, steps))
+        over = asyncio.run(main(sandbox, prepare(sandbox, recipe), steps))
         assert left_behind(sandbox) == [], f"cancelled after {steps} steps"
         if over:
             assert steps >= 3, "too few steps were tried"
