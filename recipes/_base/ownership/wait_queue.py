@@ -18,13 +18,15 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.durations import NO_WAIT
+from coord._core.error_groups import TRANSIENT
 from coord._core.keys import as_text, prefix_end
 from coord._core.model import Joined, KeyValue, TxnResult
 from coord._core.ops import Join
 from coord.errors import CallTimeout, ClosedError, ClusterReset, ForkedError, LeaseLost, LockTimeout
-from coord.ops import Get, Order, Target, Txn
+from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, Txn
 from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_of, writers_of
-from coord.recipes._base.ownership.hold import Hold, OwnedKey
+from coord.recipes._base.ownership.hold import Hold, OwnedKey, owns
 from coord.recipes._base.retry import Retrier, timeout_error
 from coord.recipes._base.waiting import AcquireOptions
 
@@ -118,23 +120,28 @@ class WaitQueue:
     _rules: QueueRules
     _window = 1  # how many of the keys ahead decide whether a contender has to wait; 0 for all
 
-    async def take(self, value: bytes, options: AcquireOptions) -> Hold:
+    async def take(self, value: bytes, options: AcquireOptions, *, enter_late: bool = True) -> Hold:
         """Join the queue, and wait to be first. On failure, the key is deleted.
+
+        With `enter_late`, a waiter that has timed out still enters if the server finds it first. This is of no use to a
+        caller that needs further requests before the same deadline.
 
         Raises:
             LockTimeout: If another contender was still ahead at the deadline.
             CallTimeout: If the server was unreachable.
         """
-        attempt = partial(self.take_with, value=value, options=options)
+        attempt = partial(self.take_with, value=value, options=options, enter_late=enter_late)
         return await with_session(self._backend, options, attempt, self._rules.name)
 
-    async def take_with(self, session: Session, value: bytes, options: AcquireOptions) -> Hold:
+    async def take_with(
+        self, session: Session, value: bytes, options: AcquireOptions, *, enter_late: bool = False
+    ) -> Hold:
         """Make one attempt of `take`, for use in `with_session`."""
         if not options.wait:
             await reject_if_blocked([self], options.retrier(self._backend, session))
-        return await self.enter(session, value, options)
+        return await self.enter(session, value, options, enter_late=enter_late)
 
-    async def enter(self, session: Session, value: bytes, options: AcquireOptions) -> Hold:
+    async def enter(self, session: Session, value: bytes, options: AcquireOptions, *, enter_late: bool = False) -> Hold:
         """Like `take_with`, for a caller that has already called `reject_if_blocked` if it does not wait."""
         retrier = options.retrier(self._backend, session)
         waiter, joined = Waiter(), self._backend.now()
@@ -142,10 +149,14 @@ class WaitQueue:
         try:
             fence, first, blockers = await self._join(ticket, value, retrier)
             first = first or await self._wait_for_own_lock(ticket, fence, options)
-            if blockers and not first:
-                await self._wait_behind(blockers, ticket, fence + 1, options, retrier)
-            while not first:
-                first = await self._advance(ticket, fence, options, retrier)
+            try:
+                if blockers and not first:
+                    await self._wait_behind(blockers, ticket, fence + 1, options, retrier)
+                while not first:
+                    first = await self._advance(ticket, fence, options, retrier)
+            except CallTimeout:
+                if not (enter_late and options.wait and await self._stay_if_first(ticket, fence)):
+                    raise
             session.check()
             return Hold(self._backend, OwnedKey(ticket, fence), waited=self._backend.now() - joined)
         except BaseException:
@@ -199,6 +210,34 @@ class WaitQueue:
         if blockers := self._blockers(ahead):
             await self._wait_behind(blockers, ticket, seen.header.revision + 1, options, retrier)
         return not blockers
+
+    async def _stay_if_first(self, ticket: Ticket, fence: int) -> bool:
+        """Return True if a waiter that has timed out may enter, and False if its ticket must still be withdrawn.
+
+        Under overload, each waiter times out before it learns that its predecessor has left. If it simply deleted its
+        key, the lock would never be acquired.
+
+        Raises:
+            LockTimeout: If there is an older key. The server has then deleted the waiter's.
+        """
+        # The condition keeps a late copy of this request from deleting a key that has been reused.
+        request = Txn((owns(ticket.key, fence),), (self._delete_unless_first(ticket.key, fence), Get(ticket.key)))
+        sent = self._backend.now()
+        try:
+            result = await self._backend.txn(request, deadline=sent + NO_WAIT, repeatable=True)
+        except TRANSIENT:
+            return False
+        if result.succeeded and result.range(1).first is None:
+            self._backend.spent(ticket, sent=sent)
+            raise not_acquired(self._rules.name) from None
+        return result.succeeded
+
+    def _delete_unless_first(self, key: bytes, fence: int) -> Txn:
+        """Return the request that deletes `key` if the range has any older key, even one that is not a rival."""
+        none_older = Compare(self._rules.start, Attribute.CREATE, Relation.GREATER, fence - 1, self._rules.end)
+        # A reader's own key is outside of the range, and an empty range compares like one missing key.
+        empty = Compare(self._rules.start, Attribute.CREATE, Relation.EQUAL, 0, self._rules.end)
+        return Txn((none_older,), (), (Txn((empty,), (), (Delete(key),)),))
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         """Return the keys to wait for, given the contenders ahead, newest first. Without any, the caller may enter."""

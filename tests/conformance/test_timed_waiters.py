@@ -1,0 +1,82 @@
+"""The server decides whether a waiter that has timed out is first, even if the waiter has received no event."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord
+from coord.errors import CallTimeout, LockTimeout
+from coord.recipes._base.retry import Retrier
+from tests.support.keys import stored
+
+Recipe = Callable[[coord.Client], Any]
+
+CONFLICTS: dict[str, tuple[Recipe, ...]] = {
+    "lock": (lambda c: c.lock("a", timeout=60),) * 2,
+    "writer": (lambda c: c.rwlock("a").read(), lambda c: c.rwlock("a", timeout=60).write()),
+    "reader": (lambda c: c.rwlock("a").write(), lambda c: c.rwlock("a", timeout=60).read()),
+    "semaphore": (lambda c: c.semaphore("a", 3, weight=2, timeout=60),) * 2,
+    "election": (lambda c: c.election("a").lead(timeout=60),) * 2,
+}
+each_conflict = pytest.mark.parametrize(("holder", "waiter"), CONFLICTS.values(), ids=CONFLICTS.keys())
+
+
+def time_out_after(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Make every wait call `action`, and time out before any event arrives."""
+
+    async def watch(*_: object) -> None:
+        action()
+        raise CallTimeout("no event arrived in time")
+
+    monkeypatch.setattr(Retrier, "watch", watch)
+
+
+@each_conflict
+def test_a_waiter_that_is_first_enters(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, holder: Recipe, waiter: Recipe
+) -> None:
+    with ExitStack() as held:
+        held.enter_context(holder(client))
+        time_out_after(monkeypatch, held.close)
+        with waiter(client) as guard:
+            guard.put("data", "written")
+
+
+@each_conflict
+def test_a_waiter_that_is_not_first_leaves(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, holder: Recipe, waiter: Recipe
+) -> None:
+    time_out_after(monkeypatch, lambda: None)
+    with holder(client) as guard:
+        with pytest.raises(LockTimeout), waiter(client):
+            pass
+        assert [item.key for item in stored(client)] == [guard.key]
+
+
+def test_a_waiter_whose_key_was_deleted_does_not_enter(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    held = ExitStack()
+    held.enter_context(client.lock("a"))
+
+    def clear_queue() -> None:
+        held.close()
+        client.delete("a/", prefix=True)
+
+    time_out_after(monkeypatch, clear_queue)
+    assert not client.lock("a").acquire(timeout=60)
+
+
+@pytest.mark.parametrize("recipe", ["once", "unique", "locks"])
+def test_recipes_with_further_requests_get_no_further_time(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, recipe: str
+) -> None:
+    options = {} if recipe == "locks" else {"on_conflict": "wait"}
+    holder, waiter = (getattr(client, recipe)("a", timeout=60, **options) for _ in range(2))
+    with ExitStack() as held:
+        held.enter_context(holder)
+        time_out_after(monkeypatch, held.close)
+        with pytest.raises(LockTimeout), waiter:
+            pass
