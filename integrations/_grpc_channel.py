@@ -30,6 +30,7 @@ from coord.integrations._retry import DOMAIN
 logger = logging.getLogger("coord.grpc")
 
 POLL_SECONDS: Final = 0.02
+MAX_POLL_SECONDS: Final = 0.5
 DNS_SECONDS: Final = 30
 """How long the addresses of a host name are cached."""
 
@@ -118,9 +119,9 @@ class _ServiceChannel:
         return getattr(method.bind(channel), style)(*arguments, **options)
 
     def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
-        deadline = _deadline(options)
+        began, deadline = time.monotonic(), _deadline(options)
         while not self._ready() and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+            time.sleep(_pause(began, deadline))
         return self._call_now(method, style, arguments, _after_waiting(options, deadline))
 
 
@@ -177,8 +178,9 @@ class AsyncChannel(_ServiceChannel):
         await self._wait_until_ready(math.inf)
 
     async def _wait_until_ready(self, deadline: float) -> None:
+        began = time.monotonic()
         while not self._ready() and time.monotonic() < deadline:  # noqa: ASYNC110  # the channel may be replaced
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(_pause(began, deadline))
 
     def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
         """Return a call immediately. In gRPC, only an interceptor can create a call that starts later."""
@@ -221,6 +223,12 @@ def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
 
 def _deadline(options: dict[str, Any]) -> float:
     return math.inf if options.get("timeout") is None else time.monotonic() + options["timeout"]
+
+
+def _pause(began: float, deadline: float) -> float:
+    """Return when to check the channel again. The pause grows, because calls pile up while a service is down."""
+    now = time.monotonic()
+    return max(POLL_SECONDS, min((now - began) / 4, (deadline - now) / 2, MAX_POLL_SECONDS))
 
 
 def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:

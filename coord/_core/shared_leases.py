@@ -13,6 +13,7 @@ from typing import Final
 from coord._core.backend import Backend
 from coord._core.backend_local import BackendLocal
 from coord._core.model import LONGEST_TTL
+from coord._core.waiting import Listeners
 
 MAX_KEYS: Final = 500
 """With authentication, etcd checks every key of a lease on each put, which takes 48 ms for 20,000 keys."""
@@ -21,14 +22,20 @@ MARGIN_SECONDS: Final = 1.0  # covers the time until the key is written
 MIN_STEP_SECONDS: Final = 2.0
 STEPS_PER_TTL: Final = 8
 GRANT_WAIT_SECONDS: Final = 1.0  # how long callers rely on a grant that another caller has requested
-GRANT_POLL_SECONDS: Final = 0.002
 
 
 @dataclass(slots=True)
 class _Lease:
-    requested_at: float
+    requested_at: float  # minus infinity once the request has failed
+    waiters: Listeners  # shared by all requests for one expiry time, because any of them may succeed first
     id: int = 0  # 0 until it has been granted
     keys: set[int] = field(default_factory=set)  # hashes, because keys may be long
+
+    def wake_one(self) -> None:
+        """Let one waiter repeat a failed request. In an outage, waking all of them would take quadratic time."""
+        if waiters := self.waiters.copy():
+            _, wake_newest = waiters.popitem()
+            wake_newest()
 
 
 _leases: Final = BackendLocal(dict[float, _Lease])  # by expiry time
@@ -52,20 +59,35 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
             lease.keys.update(map(hash, keys))  # before the check, so that threads cannot exceed the limit together
             if len(lease.keys) <= MAX_KEYS:
                 return lease.id
-        elif lease is not None and now < min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf):
-            await backend.sleep(until=now + GRANT_POLL_SECONDS)
+        elif lease is not None and now < (until := min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf)):
+            await _wait_for_grant(backend, lease, expiry, until)
             continue
         for past in [each for each in leases.copy() if each < now]:
             leases.pop(past, None)
-        lease = leases[expiry] = _Lease(now, keys=set(map(hash, keys)))
+        lease = leases[expiry] = _Lease(now, lease.waiters if lease else Listeners(), keys=set(map(hash, keys)))
         try:
             lease.id = await backend.grant(expiry - started, deadline=deadline)
         except BaseException:
             # Otherwise the next caller would wait for this grant until its own timeout, and fail in the same way.
             lease.requested_at = -math.inf
+            lease.wake_one()
             raise
         leases[expiry] = lease  # If grants are slow, callers are waiting for a later one by now, and would never stop.
+        lease.waiters.notify()
         return lease.id
+
+
+async def _wait_for_grant(backend: Backend, lease: _Lease, expiry: float, until: float) -> None:
+    """Wait until another caller's request for `lease` has succeeded, has failed or has been replaced."""
+
+    def settled() -> bool:
+        return lease.id != 0 or lease.requested_at == -math.inf or _leases.of(backend).get(expiry) is not lease
+
+    try:
+        await backend.wait_for(settled, lease.waiters.add, until=until)
+    except BaseException:
+        lease.wake_one()  # this caller may be the one that was woken to repeat the request
+        raise
 
 
 def has_shared_lease(backend: Backend, ttl: float) -> bool:

@@ -1,0 +1,49 @@
+"""Callers that wait for another caller's grant are woken when it ends, and do not poll."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from coord._core.shared_leases import GRANT_WAIT_SECONDS, shared_lease
+from tests.simulation.recipes.simulator.choices import FirstChoices
+from tests.simulation.recipes.simulator.world import Program, SimWorld
+
+CALLERS = 100
+
+
+def start_callers(world: SimWorld) -> list[Program]:
+    """Start callers whose deadlines pass one by one, and run each until it waits."""
+    client, now = world.add_client(), world.clock.now()
+    for number in range(CALLERS):
+        client.start(shared_lease(client.backend, (b"key",), 3600, now + 2 + number / CALLERS))
+    while any(each.ready for each in client.programs):
+        world.step()
+    return client.programs
+
+
+def finish(world: SimWorld) -> None:
+    while not all(each.over for each in world.programs):
+        world.step()
+        assert world.steps < 15 * CALLERS, "expected a few steps per caller, but the callers keep waking up"
+
+
+def test_callers_do_little_work_in_an_outage() -> None:
+    world = SimWorld(FirstChoices())
+    callers = start_callers(world)
+    world.clients[0].cut_until = math.inf
+    finish(world)
+    assert all(each.error for each in callers)
+
+
+@pytest.mark.parametrize("cancelled", [[], [0], [0, -1]], ids=["none", "the sender", "also its successor"])
+def test_callers_get_one_lease_without_delay(cancelled: list[int]) -> None:
+    world = SimWorld(FirstChoices())
+    began, callers = world.clock.now(), start_callers(world)
+    for index in cancelled:
+        world.cancel(callers[index])
+    finish(world)
+    [lease] = {each.result for each in callers[1:-1]}
+    assert lease in world.server.machine.lessor
+    assert world.clock.now() < began + GRANT_WAIT_SECONDS
