@@ -1,6 +1,7 @@
 """Simulates a lock: one owner at a time, in request order.
 
-The invariants are listed in `tests.simulation.recipes.scenarios.contention`.
+The invariants are listed in `tests.simulation.recipes.scenarios.contention`. In addition, a late request never deletes
+a key that has been reused.
 """
 
 from __future__ import annotations
@@ -8,10 +9,11 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
-from tests.simulation.recipes.simulator.world import Faults, SimClient
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,9 @@ class LockScenario(Contention):
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
+        self._written_by: dict[bytes, int] = {}  # the ordinal of the request
+        self._deleted_late: list[bytes] = []
+        self.world.server.listeners.append(self._record_late_deletions)
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
@@ -46,6 +51,23 @@ class LockScenario(Contention):
         """Acquire, write and release repeatedly. Return the number of acquisitions."""
         shape, line = self.shape, WaitQueue(client.backend, lock_rules(NAME))
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
+
+    def _record_late_deletions(self, _revision: int, events: list[WatchEvent]) -> None:
+        message = self.world.net.executing
+        if message is None or getattr(message.request, "func", None) != self.world.server.txn:
+            return  # a lease has ended
+        for event in events:
+            if event.kind is EventKind.PUT:
+                self._written_by[event.item.key] = message.ordinal
+            elif message.ordinal < self._written_by[event.item.key]:
+                self._deleted_late.append(event.item.key)
+
+    def finish(self) -> None:
+        """Report late deletions only now, so that a worse consequence, such as a second owner, is reported first."""
+        if self._deleted_late:
+            raise Violation(
+                f"a late request must have no effect, but it deleted the reused key {self._deleted_late[0]!r}"
+            )
 
 
 def build(seed: int) -> LockScenario:

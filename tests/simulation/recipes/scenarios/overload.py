@@ -1,4 +1,4 @@
-"""Simulates locks and limits whose callers never pause, on a network with latency.
+"""Simulates locks and limits whose callers never pause or arrive at random, on a network with latency.
 
 The callers do not wait or have short timeouts, and there may be many more of them than permits. The invariants are
 those of each recipe's own scenario, and the progress check of `tests.simulation.recipes.simulator.load`.
@@ -27,7 +27,7 @@ from tests.simulation.recipes.scenarios import (
 )
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
-from tests.simulation.recipes.simulator.world import Faults, SimClient
+from tests.simulation.recipes.simulator.world import Faults, SimClient, SimWorld
 
 Call = Callable[[SimClient], Awaitable[object]]
 Recipe = Callable[[Choices, Any], tuple[Scenario, list[Call]]]
@@ -90,16 +90,19 @@ def _rate_limit(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
 
 
 LOCKS: list[Recipe] = [_lock, _semaphore, _rwlock, _locks, _unique, _election, _once]
+ENTER_LATE: list[Recipe] = [_lock, _semaphore, _rwlock, _election]
 LIMITS: list[Recipe] = [_quota, _rate_limit]
+
+
+def _two_clients(world: SimWorld, *, latency: float, faults: Faults, fault_spacing: int) -> list[SimClient]:
+    world.net.latency, world.faults, world.budget = latency, faults, world.choices.number(4)
+    world.spread_faults(steps=fault_spacing)
+    return [world.add_client(), world.add_client()]
 
 
 def _loaded(recipe: Recipe, seed: int, *, callers: int, limit: float, latency: float, faults: Faults) -> Scenario:
     made, calls = recipe(RandomChoices(seed), limit)
-    world = made.world
-    world.net.latency, world.faults, world.budget = latency, faults, world.choices.number(4)
-    world.spread_faults(steps=25 * callers)
-    for _ in range(2):
-        client = world.add_client()
+    for client in _two_clients(made.world, latency=latency, faults=faults, fault_spacing=25 * callers):
         for number in range(callers):
             made.load.add(client, partial(calls[number % len(calls)], client))
     return made
@@ -115,6 +118,15 @@ def impatient(seed: int) -> Scenario:
     return _loaded(LOCKS[seed % len(LOCKS)], seed, callers=2, limit=0.5, latency=0.01, faults=Faults())
 
 
+def arriving(seed: int) -> Scenario:
+    """Return a run in which about three callers arrive per round trip, and each waits for ten holding times."""
+    made, calls = ENTER_LATE[seed % len(ENTER_LATE)](RandomChoices(seed), 10 * HOLD)
+    made.load.successes = 5  # even a starved lock is acquired by chance now and then
+    for client in _two_clients(made.world, latency=0.2, faults=Faults(), fault_spacing=400):
+        made.load.add_arrivals(client, [partial(call, client) for call in calls], per_second=4)
+    return made
+
+
 def limited(seed: int, recipes: Sequence[Recipe] = LIMITS) -> Scenario:
     """Return a run in which calls with a short timeout need a long lease, which a dead client would leave behind."""
     faults = Faults(crash=0, close=0, cancel=0)
@@ -128,4 +140,4 @@ def leasing(seed: int) -> Scenario:
 
 def build(seed: int) -> Scenario:
     """Return the scenario for a seed."""
-    return (crowd, impatient, limited)[seed % 3](seed)
+    return (crowd, impatient, limited, arriving)[seed % 4](seed // 4)

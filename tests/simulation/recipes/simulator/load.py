@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from tests.simulation.recipes.simulator.world import Program, SimClient, SimWorld, Violation
@@ -14,30 +16,52 @@ RECOVERY_SECONDS: Final = 120.0
 MIN_CALLS: Final = 60
 """The load lasts for this many calls after the faults, so that anything that each call leaves behind adds up."""
 
+Call = Callable[[], Awaitable[object]]
+"""A true result is a success."""
+
 
 class Load:
-    """The callers of one run. They stop once every client has succeeded with a call that began after the faults."""
+    """The callers of one run. They stop once every client has had `successes` with calls begun after the faults."""
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self.callers: list[Program] = []
+        self.successes = 1
         self._faults_ended = math.inf
         self._calls = 0
-        self._served: set[SimClient] = set()
+        self._served: Counter[SimClient] = Counter()
 
-    def add(self, client: SimClient, call: Callable[[], Awaitable[object]]) -> None:
-        """Start a caller that repeats `call` without a pause. A true result is a success."""
+    def add(self, client: SimClient, call: Call) -> None:
+        """Start a caller that repeats `call` without a pause."""
         self.callers.append(client.start(self._repeat(client, call)))
 
-    async def _repeat(self, client: SimClient, call: Callable[[], Awaitable[object]]) -> None:
-        while self._calls < MIN_CALLS or self._starved():
-            counts = self._faults_ended < math.inf
-            if await call() and counts:
-                self._served.add(client)
-            self._calls += counts
+    def add_arrivals(self, client: SimClient, calls: Sequence[Call], *, per_second: float) -> None:
+        """Start the `calls` in rotation at random times, regardless of whether earlier ones have returned."""
+        self.callers.append(client.start(self._arrive(client, calls, per_second)))
+
+    async def _repeat(self, client: SimClient, call: Call) -> None:
+        while self._continues():
+            await self._call(client, call)
+
+    async def _arrive(self, client: SimClient, calls: Sequence[Call], per_second: float) -> None:
+        rotation = itertools.cycle(calls)
+        while self._continues():
+            gap = -math.log((1 + self._world.choices.number(1000)) / 1000) / per_second
+            await client.backend.sleep(until=client.backend.now() + gap)
+            client.start(self._call(client, next(rotation)))
+
+    async def _call(self, client: SimClient, call: Call) -> None:
+        counts = self._faults_ended < math.inf
+        if await call() and counts:
+            self._served[client] += 1
+        self._calls += counts
+
+    def _continues(self) -> bool:
+        return self._calls < MIN_CALLS or bool(self._starved())
 
     def _starved(self) -> set[SimClient]:
-        return {each.client for each in self.callers if not each.over and not each.client.closing} - self._served
+        calling = {each.client for each in self.callers if not each.over and not each.client.closing}
+        return {client for client in calling if self._served[client] < self.successes}
 
     def check(self) -> None:
         """Check the progress after a step.
@@ -49,4 +73,7 @@ class Load:
         if self._faults_ended == math.inf and self._world.faults_ended:
             self._faults_ended = now
         if now > self._faults_ended + RECOVERY_SECONDS and (starved := self._starved()):
-            raise Violation(f"no progress for clients {sorted(each.index for each in starved)} in {self._calls} calls")
+            served = dict(sorted((each.index, self._served[each]) for each in starved))
+            raise Violation(
+                f"no progress in {self._calls} calls: expected {self.successes} successes per client, got {served}"
+            )

@@ -63,14 +63,16 @@ class Network:
     """All messages in flight.
 
     Attributes:
-        latency: The average seconds that a request or a response takes. With 0, only faults delay messages.
+        latency: The average seconds that a request, a response or an event takes. With 0, only faults delay them.
         abandoned: How many requests never got a response.
+        executing: The request that the server is executing, if any.
     """
 
     def __init__(self, now: Callable[[], float], number: Callable[[int], int]) -> None:
         self.messages: list[Message] = []
         self.latency = 0.0
         self.abandoned = 0
+        self.executing: Message | None = None
         self._now = now
         self._number = number
         self._count = 0
@@ -79,11 +81,12 @@ class Network:
         """Send a request. `done` is called once, unless the request is abandoned first."""
         self._count += 1
         message = Message(client, self._count, request, give_up, write, done)
-        message.not_before = self._arrival()
+        message.not_before = self.arrival()
         self.messages.append(message)
         return message
 
-    def _arrival(self) -> float:
+    def arrival(self) -> float:
+        """Return when a message that is sent now arrives."""
         return self._now() + self.latency * (0.5 + self._number(100) / 100) if self.latency else 0.0
 
     def deliver(self, message: Message) -> None:
@@ -92,14 +95,16 @@ class Network:
             self._over(message)
             message.done(message.result, message.error)
             return
+        self.executing = message
         try:
             message.result = message.request()
         except CoordError as error:
             message.error = error
+        self.executing = None
         if message.late:
             self._over(message)
         else:
-            message.stage, message.not_before = Stage.ANSWER, self._arrival()
+            message.stage, message.not_before = Stage.ANSWER, self.arrival()
 
     def break_off(self, message: Message) -> None:
         """Break the connection. The client immediately sees an unknown outcome."""

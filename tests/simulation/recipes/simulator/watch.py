@@ -26,9 +26,10 @@ class SimWatcher:
     Attributes:
         stream: The server side, or None until the server has registered the watcher.
         next_revision: The revision to resume from, or 0 for the current one.
+        arrivals: When its request, or each of its responses, arrives. Empty on a network without latency.
     """
 
-    __slots__ = ("inbox", "next_revision", "spec", "stream", "token")
+    __slots__ = ("arrivals", "inbox", "next_revision", "spec", "stream", "token")
 
     def __init__(self, token: int, spec: WatchSpec, inbox: Inbox) -> None:
         self.token = token
@@ -36,6 +37,7 @@ class SimWatcher:
         self.inbox = inbox
         self.stream: WatchStream | None = None
         self.next_revision = spec.from_revision
+        self.arrivals: list[float] = []
 
     @property
     def registered(self) -> bool:
@@ -46,6 +48,12 @@ class SimWatcher:
     def in_flight(self) -> bool:
         """Whether a response is in flight."""
         return self.stream is not None and len(self.stream) > 0
+
+    def next_arrival(self, arrival: Callable[[], float]) -> float:
+        """Give each new message an `arrival` time, and return that of the first message, or 0 if there is none."""
+        while len(self.arrivals) < (1 if self.stream is None else len(self.stream)):
+            self.arrivals.append(arrival())
+        return self.arrivals[0] if self.arrivals else 0.0
 
     def request(self) -> rpc_pb2.WatchCreateRequest:
         """Build the watch request."""
@@ -92,6 +100,7 @@ class SimHub:
 
     def register(self, watcher: SimWatcher) -> None:
         """Deliver the request to the server, which sends all events from its revision."""
+        watcher.arrivals.clear()
         watcher.stream = self._server.watch(watcher.request(), partial(self._woken, watcher))
         created = rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b"")
         # Pin a watcher without a start revision, so that it misses nothing if its stream is lost.
@@ -105,6 +114,7 @@ class SimHub:
         """Deliver the next response to the reader."""
         if watcher.stream is None:
             return
+        del watcher.arrivals[:1]
         reply = rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b"")
         if reply.canceled:
             self.drop([watcher.token])
@@ -118,3 +128,4 @@ class SimHub:
         """Drop the streams. Every watcher resumes from where it was."""
         for watcher in self.watchers.values():
             watcher.stream = None
+            watcher.arrivals.clear()

@@ -339,7 +339,7 @@ class SimWorld:
                 events.append(Event(20, _BREAK << 16 | code, partial(self._break_again, message)))
         for client in self.clients:
             if client.backend.hub.watchers and not client.stopped and now >= client.cut_until:
-                self._watch_events(client, events)
+                in_transit |= self._watch_events(client, events)
         expiry = self.server.next_expiry
         if expiry is not None and expiry <= now:
             events.append(Event(20, _EXPIRE << 16, self._expire))
@@ -356,14 +356,18 @@ class SimWorld:
     def _expire(self) -> None:
         self.server.expire()
 
-    def _watch_events(self, client: SimClient, events: list[Event]) -> None:
-        hub = client.backend.hub
+    def _watch_events(self, client: SimClient, events: list[Event]) -> bool:
+        """Add the watch messages that can arrive now, and return whether others are still in transit."""
+        hub, in_transit = client.backend.hub, False
         for watcher in hub.watchers.values():
             code = client.index << 8 | (watcher.token & 0xFF)
-            if not watcher.registered:
+            if self.net.latency and watcher.next_arrival(self.net.arrival) > self.clock.now():
+                in_transit = True
+            elif not watcher.registered:
                 events.append(Event(20, _REGISTER << 16 | code, partial(hub.register, watcher)))
             elif watcher.in_flight:
                 events.append(Event(20, _WATCH << 16 | code, partial(hub.deliver, watcher)))
+        return in_transit
 
     def _advance_event(self, events: list[Event], at_rest: bool) -> None:
         instant = self._next_instant()
@@ -386,7 +390,8 @@ class SimWorld:
         for client in self.clients:
             if client.crashed:
                 continue
-            for instant in (client.stopped_until, client.cut_until):
+            arrivals = [each.arrivals[0] for each in client.backend.hub.watchers.values() if each.arrivals]
+            for instant in (client.stopped_until, client.cut_until, *arrivals):
                 if instant > now:
                     soonest = min(soonest, instant)
             if now < client.stopped_until:
