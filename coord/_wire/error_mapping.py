@@ -80,6 +80,7 @@ _BY_TEXT: Final[dict[str, ErrorMapping]] = {
     statuses.UNHEALTHY.text: ErrorMapping(errors.Unavailable, retryable=True),
     statuses.TOO_MANY_REQUESTS.text: ErrorMapping(errors.Unavailable, retryable=True),
     statuses.NOT_SUPPORTED_FOR_LEARNER.text: _ELSEWHERE,
+    statuses.ROOT_ONLY.text: _ELSEWHERE,
     # The request was proposed, and its entry may be committed.
     statuses.LEADER_CHANGED.text: _INTERRUPTED,
     statuses.STOPPED.text: _INTERRUPTED,

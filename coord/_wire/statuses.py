@@ -113,6 +113,10 @@ TIMED_OUT_APPLIED_INDEX = Status(
 )
 UNHEALTHY = Status(UNAVAILABLE, "etcdserver: unhealthy cluster")
 CORRUPT = Status(DATA_LOSS, "etcdserver: corrupt cluster")
+# Only the bundled server sends this, with --require-auth.
+ROOT_ONLY = Status(
+    UNAVAILABLE, "authentication is not enabled yet, so this cluster serves only root; run coord cluster add-user"
+)
 
 # Sent in the field `cancel_reason` of a WatchResponse, not as a gRPC status.
 WATCH_EMPTY_RANGE = "mvcc: watcher range is empty"

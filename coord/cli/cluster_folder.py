@@ -217,6 +217,7 @@ def _server_settings(member: Member, members: Sequence[Member], directories: Dir
         "initial-advertise-peer-urls": str(member.peer_url),
         "listen-metrics-urls": ",".join(map(str, metrics)),
         "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in members),
+        "require-auth": True,
         "enable-grpc-gateway": False,  # it cannot identify users by their certificates
         "client-transport-security": tls | {"trusted-ca-file": str(directories.config / "users-ca.crt")},
         "peer-transport-security": tls | {"trusted-ca-file": str(directories.config / "ca.crt")},

@@ -303,8 +303,7 @@ class LocalMember:
     async def drain(self, grace: float = 5.0) -> None:
         """Reject new requests and wait for pending ones. Requires the peer connections to be open."""
         self._stop_timers()
-        for watcher in self.state.v2.history.watchers:
-            self.state.v2.history.cancel(watcher)
+        self.state.v2.history.cancel_all()
         await self._corruption.stop()
         await self.full_disk.stop()
         await self.replica.stop(grace)

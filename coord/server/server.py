@@ -295,9 +295,11 @@ class Server:
     def _make_table(self, member: LocalMember) -> Table:
         config, replica, network = self.config, member.replica, member.network
         tokens, users = self._tokens, member.state.auth
-        authenticator = Authenticator(replica, tokens, certificates=config.client_security.client_cert_auth)
+        authenticator = Authenticator(
+            replica, tokens, certificates=config.client_security.client_cert_auth, required=config.require_auth
+        )
         identify = authenticator.identify
-        kv = KvApi(replica, member.compaction_finished, max_txn_ops=config.max_txn_ops)
+        kv = KvApi(replica, member.compaction_finished, max_txn_ops=config.max_txn_ops, admit=authenticator.admit)
         self._owners = LeaseOwners(replica) if config.revoke_on_exit else None
         leases = LeaseApi(replica, network.ask_leader, identify, self._owners)
         routes: list[Route] = [
@@ -316,11 +318,7 @@ class Server:
             leaderless=lambda: not replica.leader or network.disk_hangs,
             learner=partial(member.state.members.is_learner, member.identity.member_id),
         )
-
-        def switch_auth() -> None:
-            # With authentication disabled, the table has no authorizer, so calls have no extra overhead.
-            table.authorizer = authenticator if users.enabled else None
-
+        switch_auth = partial(_switch_auth, member, table, authenticator)
         member.full_disk.on_change = partial(self._update_service, member, table)
         users.on_switch.append(switch_auth)
         switch_auth()
@@ -420,6 +418,8 @@ class Server:
             **{"local-member-id": f"{member.identity.member_id:x}", "cluster-id": f"{member.identity.cluster_id:x}"},
         )
         _log.info("ready to serve client requests")
+        if self.config.require_auth and not member.state.auth.enabled:
+            _log.warning(statuses.ROOT_ONLY.text)
         traffic = "grpc" if self.config.listen_client_http_urls else "grpc+http"
         for url in self._urls:
             how = "securely" if url.secure else "insecurely; this is strongly discouraged!"
@@ -451,7 +451,7 @@ class Server:
             return
         self._leaderless_checks = self._leaderless_checks + 1 if self._table.leaderless() else 0
         if self._leaderless_checks >= _LEADERLESS_CHECKS:
-            self._table.end_streams(statuses.NO_LEADER, requiring_leader=True)
+            self._table.end_streams(statuses.NO_LEADER, only=lambda ctx: ctx.requires_leader)
 
     def _check_idle(self) -> None:
         before, self._calls_before = self._calls_before, self.calls
@@ -520,6 +520,14 @@ class Server:
             if grpc is not None:
                 await grpc.stop(_CLOSE_CONNECTIONS_S)
         _log.info("closed etcd server", name=self.config.name)
+
+
+def _switch_auth(member: LocalMember, table: Table, authenticator: Authenticator) -> None:
+    # An open server has no authorizer, so calls have no extra overhead.
+    table.authorizer = authenticator if member.state.auth.enabled or authenticator.root_only else None
+    if authenticator.root_only:
+        table.end_streams(statuses.ROOT_ONLY, only=authenticator.excludes)
+        member.state.v2.history.cancel_all()
 
 
 async def _release_without_quorum(member: LocalMember, grpc: GrpcServer) -> None:

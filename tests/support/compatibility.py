@@ -168,7 +168,16 @@ _DIFFERENT_FLAGS = {
     "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
     + ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag),
 }
-_OWN = {"join", "backup-dir", "backup-interval", "backup-keep", "idle-stop", "ready-fd", "discovery-srv-resolver"}
+_OWN = {
+    "join",
+    "require-auth",
+    "backup-dir",
+    "backup-interval",
+    "backup-keep",
+    "idle-stop",
+    "ready-fd",
+    "discovery-srv-resolver",
+}
 
 
 def document() -> str:

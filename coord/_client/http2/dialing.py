@@ -218,13 +218,14 @@ class PoolBase(ABC):
         """Use new connections for future calls. Calls in progress may finish."""
 
     def failed(self, why: Status, sent_at: float) -> None:
-        """Retire the connections if a call timed out or found no leader.
+        """Retire the connections if a call timed out, or the member has no leader or serves only root.
 
         Behind a load balancer, a new connection may reach a member that still has its peers.
         """
         instant = now()
         timed_out = why.code == statuses.DEADLINE_EXCEEDED or why.text.startswith(statuses.TIMED_OUT.text)
-        stuck = why.text == statuses.NO_LEADER.text or (timed_out and instant - sent_at >= RETIRE_TIMEOUT)
+        refused = why.text in (statuses.NO_LEADER.text, statuses.ROOT_ONLY.text)
+        stuck = refused or (timed_out and instant - sent_at >= RETIRE_TIMEOUT)
         # A call from before the last retirement says nothing about the current connections.
         if stuck and sent_at >= self._retired_at and instant - self._retired_at >= RETIRE_INTERVAL:
             self._retired_at = instant

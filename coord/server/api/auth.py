@@ -31,20 +31,45 @@ _TOKEN_LETTERS: Final = 16
 
 
 class Authenticator:
-    """Identifies callers by their token or certificate. Part of the handler table while authentication is enabled."""
+    """Identifies callers by their token or certificate.
 
-    def __init__(self, replica: Replica, tokens: JsonWebTokens | None, *, certificates: bool) -> None:
+    It is part of the handler table while authentication is enabled or required.
+    """
+
+    def __init__(
+        self, replica: Replica, tokens: JsonWebTokens | None, *, certificates: bool, required: bool = False
+    ) -> None:
         """Create the authenticator.
 
         Args:
             replica: Its state holds the users and simple tokens.
             tokens: Verifies tokens; None for simple tokens.
             certificates: Accept the common name of a client certificate as the user name.
+            required: Serve only root's certificate while authentication is disabled.
         """
         self._replica = replica
         self._store = replica.state.auth
         self._tokens = tokens
         self._certificates = certificates
+        self._required = required
+
+    @property
+    def root_only(self) -> bool:
+        """Whether authentication is required but not enabled."""
+        return self._required and not self._store.enabled
+
+    def excludes(self, ctx: Context) -> bool:
+        """Return whether the caller is not served until authentication is enabled."""
+        return self.root_only and ctx.common_name != ROOT
+
+    def admit(self, ctx: Context) -> None:
+        """Reject an excluded caller. A call that has waited must repeat this, as authentication may be disabled by now.
+
+        Raises:
+            Refused: If the caller is excluded.
+        """
+        if self.excludes(ctx):
+            raise Refused(statuses.ROOT_ONLY)
 
     def authorize(self, ctx: Context, route: Route, request: Any) -> Pending[Any] | None:
         """Identify the caller and run the permission checks that do not depend on the request.
@@ -52,6 +77,9 @@ class Authenticator:
         Raises:
             Refused: If the token is not valid, or the caller lacks the permission.
         """
+        if not self._store.enabled:
+            self.admit(ctx)
+            return None
         if route.rule is Rule.NONE:
             return None
         barrier = self._login_barrier(ctx)
@@ -80,13 +108,14 @@ class Authenticator:
         """Return the caller. Streams call this for every request, because the token may have expired.
 
         Raises:
-            Refused: If the token is invalid.
+            Refused: If the token is invalid, or the caller is excluded.
         """
         if not self._store.enabled:
+            self.admit(ctx)
             return ANONYMOUS
         token = _token_of(ctx)
         if token is None:
-            # The JSON gateway forwards its clients' requests under its own certificate.
+            # As in etcd, the JSON gateway identifies users only by token.
             by_certificate = self._certificates and "grpcgateway-accept" not in ctx.metadata
             return Identity(ctx.common_name) if by_certificate else ANONYMOUS
         if self._tokens is not None:
@@ -107,30 +136,6 @@ class Authenticator:
         if barrier is not None:
             await barrier
         return self.identify(ctx)
-
-
-def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[[], Reply]) -> Reply:
-    """Call `start` unless authentication is enabled and `check` rejects the caller.
-
-    This keeps forbidden writes out of the log. The state machine checks again, because permissions may be revoked in
-    between. A denial is rechecked after a read barrier, because this member may not have applied a new permission yet.
-
-    Raises:
-        Refused: From `check` or `start`.
-    """
-    auth = replica.state.auth
-
-    def check_and_start() -> Reply:
-        if auth.enabled:
-            check()
-        return start()
-
-    if auth.enabled:
-        try:
-            check()
-        except Refused:
-            return after(replica.read_barrier(), check_and_start)
-    return start()
 
 
 def _token_of(ctx: Context) -> str | None:

@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import NO_SPACE, Refused
-from coord.server.api.auth import when_permitted
 from coord.server.member.replica import Replica
 from coord.server.mvcc.records import varint
 from coord.server.runtime.pending import Chained, Pending, after
@@ -52,8 +51,15 @@ class KvApi:
     """Implements the KV service."""
 
     def __init__(
-        self, replica: Replica, compaction_finished: Callable[[int], Pending[None]], *, max_txn_ops: int
+        self,
+        replica: Replica,
+        compaction_finished: Callable[[int], Pending[None]],
+        *,
+        max_txn_ops: int,
+        admit: Callable[[Context], None] = lambda ctx: None,
     ) -> None:
+        """`admit` is `Authenticator.admit`."""
+        self._admit = admit
         self._replica = replica
         self._state = replica.state
         self._store = replica.state.store
@@ -98,6 +104,8 @@ class KvApi:
     def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Reply:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
+        else:
+            self._admit(ctx)
         if request.range_end or self._must_wait(ctx):
             found = self._run(ctx, self._state.range_steps(request), large=is_large(self._store, request))
             return b"".join(found) if isinstance(found, list) else found
@@ -146,7 +154,7 @@ class KvApi:
         except Refused as refused:
             raise self._invalid(refused, put=request) from None
         if self._auth.enabled:
-            return self._propose_if_permitted(ctx.identity, self._auth.check_put, request, put=request)
+            return self._propose_if_permitted(ctx, self._auth.check_put, request, put=request)
         return self._replica.propose_for(ctx.identity, put=request)
 
     def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Reply:
@@ -157,14 +165,35 @@ class KvApi:
         """
         check_delete(request)
         if self._auth.enabled:
-            return self._propose_if_permitted(ctx.identity, self._auth.check_delete, request, delete_range=request)
+            return self._propose_if_permitted(ctx, self._auth.check_delete, request, delete_range=request)
         return self._replica.propose_for(ctx.identity, delete_range=request)
 
-    def _propose_if_permitted(
-        self, caller: Caller, check: Callable[[Caller, T], None], request: T, **body: Any
-    ) -> Reply:
-        replica = self._replica
-        return when_permitted(replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body))
+    def _propose_if_permitted(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Reply:
+        caller = ctx.identity
+        return self._when_permitted(
+            ctx, lambda: check(caller, request), lambda: self._replica.propose_for(caller, **body)
+        )
+
+    def _when_permitted(self, ctx: Context, check: Callable[[], None], start: Callable[[], Reply]) -> Reply:
+        """Call `start` unless `check` rejects the caller. Authentication must be enabled.
+
+        This keeps forbidden writes out of the log. The state machine checks again, because permissions may be revoked
+        in between. A denial is rechecked after a read barrier, because this member may not have applied a new
+        permission yet.
+        """
+
+        def check_and_start() -> Reply:
+            if self._auth.enabled:
+                check()
+            else:
+                self._admit(ctx)
+            return start()
+
+        try:
+            check()
+        except Refused:
+            return after(self._replica.read_barrier(), check_and_start)
+        return start()
 
     def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Reply:
         """Run a transaction. Read-only transactions need no log entry.
@@ -175,8 +204,8 @@ class KvApi:
         if not self._auth.enabled:
             return self._txn(ctx, request)
         # Unlike in etcd, permissions come first: validating a large transaction takes a tenth of a second.
-        return when_permitted(
-            self._replica, lambda: self._auth.check_txn(ctx.identity, request), lambda: self._txn(ctx, request)
+        return self._when_permitted(
+            ctx, lambda: self._auth.check_txn(ctx.identity, request), lambda: self._txn(ctx, request)
         )
 
     def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Reply:

@@ -161,6 +161,7 @@ _SET = (
         "client_security.allowed_hostnames",
     ),
     Flag("auto-tls", _B, "false", "generate a self-signed certificate for clients", "client_security.auto_tls"),
+    Flag("require-auth", _B, "false", "serve only root until authentication is enabled; join a running cluster"),
     Flag("auth-token", _T, "simple", "simple, or jwt,sign-method=…,priv-key=…"),
     Flag("auth-token-ttl", _U, "300", "idle lifetime of a simple token in seconds", "auth_token_ttl_s"),
     Flag("bcrypt-cost", _U, "10", "bcrypt cost for hashing passwords, 4 to 31"),

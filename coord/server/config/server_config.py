@@ -66,6 +66,8 @@ class ServerConfig:
         proxy_refresh_interval_ms: The interval at which a proxy refreshes the member list.
         proxy_dial_timeout_ms: A proxy's timeout for connecting to a member; 0 for no limit.
         client_security: TLS settings for client traffic.
+        require_auth: While authentication is disabled, serve only clients whose certificate has the common name root.
+            Also lets an empty member add itself to a running cluster that it finds through `initial_cluster`.
         auth_token: The auth token type: "simple" or ``jwt,sign-method=…,priv-key=…``.
         auth_token_ttl_s: How long a simple token remains valid after its last use.
         bcrypt_cost: The bcrypt cost for hashing passwords.
@@ -144,6 +146,7 @@ class ServerConfig:
     proxy_dial_timeout_ms: int = 1000
     client_security: Security = field(default_factory=Security)
     peer_security: Security = field(default_factory=Security)
+    require_auth: bool = False
     auth_token: str = "simple"
     auth_token_ttl_s: int = 300
     bcrypt_cost: int = BCRYPT_COST_DEFAULT
@@ -209,6 +212,14 @@ class ServerConfig:
     def may_found(self) -> bool:
         """False if an empty member must wait for a running cluster."""
         return self.initial_cluster_state == "new" and not self.join
+
+    @property
+    def may_join(self) -> bool:
+        """True if an empty member asks a running cluster to add it.
+
+        The files of `coord cluster` cannot use `join`, because every member must be able to found after a restore.
+        """
+        return bool(self.join) or self.require_auth
 
     @property
     def proxy_file(self) -> Path:
@@ -418,6 +429,10 @@ class ServerConfig:
             raise ConfigError(f"unknown log format {self.log_format!r}, supported: json, console")
 
     def _validate_users(self) -> None:
+        if self.require_auth and not self.client_security.client_cert_auth:
+            raise ConfigError("--require-auth requires --client-cert-auth, because it identifies root by certificate")
+        if self.require_auth and self.is_proxy:
+            raise ConfigError("--require-auth has no effect on a proxy; set it on the members")
         if self.auth_token.partition(",")[0] not in ("simple", "jwt"):
             raise ConfigError("auth: invalid auth options")
         if not 4 <= self.bcrypt_cost <= 31:

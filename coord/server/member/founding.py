@@ -65,7 +65,7 @@ def describe(stored: Newcomer, config: ServerConfig, random: Random) -> Newcomer
         alone=stored.alone,
         token=config.initial_cluster_token,
         founders=sorted(map(address_of, founders)),
-        join=bool(config.join),
+        join=config.may_join,
     )
 
 

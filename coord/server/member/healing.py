@@ -1,4 +1,4 @@
-"""The leader admits empty servers: one that replaces a member that lost its disk, or one that has ``--join``.
+"""The leader admits empty servers: one that replaces a member that lost its disk, or one that asks to join.
 
 Either becomes a learner under the ID of its new directory, so it never votes as its former self. The log entry also
 records that it is to be promoted, which any later leader does once it has caught up.

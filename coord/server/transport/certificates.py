@@ -16,8 +16,13 @@ _log = logger(__name__)
 
 def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
     """Return the common name of the client certificate, in gRPC's format; empty without a certificate."""
-    name = _common_name(transport.get_extra_info("peercert") or {})
+    name = client_name(transport)
     return {"x509_common_name": [name.encode()]} if name else {}
+
+
+def client_name(transport: Any) -> str:
+    """Return the common name of the client certificate; empty without a certificate."""
+    return _common_name(transport.get_extra_info("peercert") or {})
 
 
 def _common_name(certificate: Mapping[str, Any]) -> str:

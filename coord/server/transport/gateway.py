@@ -22,6 +22,7 @@ from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused, Status
 from coord.server.runtime.pending import Pending
 from coord.server.transport import listeners
+from coord.server.transport.certificates import certificate_names
 from coord.server.transport.grpc_calls import DEADLINE_EXCEEDED
 from coord.server.transport.grpc_headers import RequestHeaders
 from coord.server.transport.handler_table import ClientDisconnected, Context, Route, Rule, Table
@@ -256,7 +257,8 @@ class HttpCall:
     """
 
     def __init__(self, exchange: HttpExchange) -> None:
-        headers = [(b":method", b"POST"), (b"content-type", b"application/grpc")]
+        # grpcgateway-accept keeps the client certificate from counting as a login.
+        headers = [(b":method", b"POST"), (b"content-type", b"application/grpc"), (b"grpcgateway-accept", b"*/*")]
         for name, value in exchange.headers:
             if name in (b"authorization", b"grpc-timeout"):
                 headers.append((name, value))
@@ -279,8 +281,8 @@ class HttpCall:
         return None if timeout is None else max(0.0, self._began + timeout - perf_counter())
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Return nothing: as in etcd, the gateway identifies users only by token, never by certificate."""
-        return {}
+        """Return the names in the client certificate; empty without TLS."""
+        return certificate_names(self._exchange.transport)
 
 
 class _JsonStream:

@@ -242,10 +242,10 @@ class Table:
             raise Refused(statuses.NO_LEADER)
         return None if self.authorizer is None else self.authorizer.authorize(ctx, route, request)
 
-    def end_streams(self, status: Status, *, requiring_leader: bool = False) -> None:
-        """End all streams with `status`, or only those whose clients require a leader."""
+    def end_streams(self, status: Status, only: Callable[[Context], bool] = lambda ctx: True) -> None:
+        """End all streams with `status`, or those that `only` selects."""
         for ctx in tuple(self._streams):
-            if not requiring_leader or ctx.requires_leader:
+            if only(ctx):
                 ctx.end(status)
 
     def unimplemented(self, path: str) -> Status:

@@ -93,3 +93,26 @@ def test_a_member_that_is_behind_catches_up_before_it_refuses(monkeypatch: pytes
         assert pb.PutResponse.FromString(await put).header.revision == 2
 
     run(scenario)
+
+
+@pytest.mark.parametrize("token", ["ann", "unknown"])
+def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabled(
+    monkeypatch: pytest.MonkeyPatch, token: str
+) -> None:
+    requests = [*WRITES[:3], (methods.KV_RANGE, {"key": b"k"})]
+
+    async def scenario(bench: Bench) -> None:
+        await prepare(bench)
+        bench.table.authorizer = authenticator = Authenticator(bench.replica, None, certificates=True, required=True)
+        kv = KvApi(bench.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
+        bench.table.routes |= {route.method.path: route for route in kv.routes()}
+        barrier: Pending[None] = Pending()
+        monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
+        calls = [start(bench, method, token, **fields) for method, fields in requests]
+        await bench.replica.propose(user="root", auth_disable=pb.AuthDisableRequest())
+        barrier.resolve(None)
+        for call in calls:
+            with pytest.raises(Refused, match="serves only root"):
+                await call
+
+    run(scenario)

@@ -16,6 +16,7 @@ from coord._wire.methods import Method
 from coord._wire.statuses import Refused, Status
 from coord.server.peers.connections import MISSED_PINGS, PING_SECONDS
 from tests.simulation.members.faults import FOUNDING_FAULTS, Fault, move_leader
+from tests.simulation.members.loop import require
 from tests.simulation.members.machine import Machine, peer_url
 
 if TYPE_CHECKING:
@@ -42,6 +43,20 @@ async def remove_member(run: Simulation, victim: Machine, seconds: float) -> Non
             request = pb.MemberRemoveRequest(ID=victim.member.identity.member_id)
             await _insist(run, methods.MEMBER_REMOVE, request, statuses.MEMBER_NOT_FOUND)
             victim.may_vote = False
+            if run.random.random() < 0.5:
+                await _restart_retired(run, victim)
+
+
+async def _restart_retired(run: Simulation, victim: Machine) -> None:
+    """Start a removed machine empty, with generated files that still list it."""
+    run.clients.counts["retired machines"] += 1
+    victim.lose_disk()
+    victim.may_vote = False
+    victim.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in (*run.members(), victim))
+    victim.config.initial_cluster_state, victim.config.join, victim.config.require_auth = "new", [], True
+    victim.start()
+    require(not await _wait_for(lambda: victim.ready), f"expected the removed {victim.host} to wait, but it is ready")
+    victim.kill()
 
 
 async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
@@ -138,6 +153,9 @@ async def remove_dead_members(run: Simulation) -> None:
 
 def _add_joiner(run: Simulation) -> Machine:
     run.clients.counts["joins"] += 1
+    if run.random.random() < 0.5:  # with the files of `coord cluster add-member`
+        run.clients.counts["joins by list"] += 1
+        return run.add_machine([*(each.host for each in run.members()), run.next_host()], require_auth=True)
     return run.add_machine([], join=[peer_url(each.host) for each in run.members()])
 
 

@@ -22,6 +22,7 @@ from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.runtime import logs
 from coord.server.transport import listeners
+from coord.server.transport.handler_table import Context
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
 from tests.simulation.members.faults import FAULTS, FOUNDING_FAULTS, Fault
@@ -130,6 +131,7 @@ class Simulation:
                 mock.patch.object(RaftDriver, "take_committed", take_committed),
                 mock.patch.object(Replica, "finish_restore", finish_restore),
                 mock.patch.object(server, "open_member", open_member),
+                mock.patch.object(Context, "common_name", "root"),  # the simulated network has no TLS
                 mock.patch.object(listeners, "accept", accept),
                 mock.patch.multiple(logger, handlers=[handler], propagate=False),
             ):

@@ -28,6 +28,7 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
     assert totals["dated revisions"] > 10 * SEEDS, totals
     assert all(totals[what] for what in ("disturbed foundings", "restores", "replacements", "joins")), totals
     assert all(totals[what] for what in ("early images", "late images", "dead machines", "recoveries")), totals
+    assert all(totals[what] for what in ("joins by list", "retired machines")), totals
 
 
 def test_a_seed_is_the_same_schedule_in_every_process() -> None:

@@ -12,13 +12,14 @@ from base64 import b64decode
 from functools import partial
 from urllib.parse import quote
 
-from coord._wire.statuses import STOPPED, Refused
+from coord._wire.statuses import ROOT_ONLY, STOPPED, Refused
 from coord.server.api.credentials import Passwords
 from coord.server.api.v2.cluster import HttpError, MembersApi, StatsApi
 from coord.server.api.v2.keys import KeysApi, send_error
 from coord.server.local_member import LocalMember
 from coord.server.state.auth import ROOT
 from coord.server.state.v2.nodes import Code, V2Error
+from coord.server.transport.certificates import client_name
 from coord.server.transport.handler_table import Table
 from coord.server.transport.http1 import Handler, HttpExchange
 from coord.server.transport.listeners import client_address
@@ -32,6 +33,7 @@ class V2Api:
         config = member.config
         self._table = table
         self._users = member.state.auth
+        self._require_auth = config.require_auth
         self._passwords = passwords
         self._enabled = {each: config.serves_v2(authentication=each) for each in (False, True)}
         self._cluster_id = ("X-Etcd-Cluster-Id", f"{member.identity.cluster_id:x}")
@@ -78,6 +80,8 @@ class V2Api:
     async def _authenticate(self, exchange: HttpExchange) -> str:
         """Return the request's user, or an empty string if authentication is disabled."""
         if not self._users.enabled:
+            if self._require_auth and client_name(exchange.transport) != ROOT:
+                raise HttpError(503, ROOT_ONLY.text)
             return ""
         user, password = _basic_credentials(exchange.header(b"authorization"))
         hashed = self._users.user(user).password if self._users.has_role(user, ROOT) else b""

@@ -112,6 +112,11 @@ class History:
         watcher.events.extendleft(event for event in newest_first if _matches_past(watcher, event))
         self._watchers.setdefault(watcher.key, set()).add(watcher)
 
+    def cancel_all(self) -> None:
+        """Stop delivering events to all watchers."""
+        for watcher in self.watchers:
+            self.cancel(watcher)
+
     def cancel(self, watcher: Watcher) -> None:
         """Stop delivering events to a watcher."""
         if not watcher.cancelled:

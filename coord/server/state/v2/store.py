@@ -66,8 +66,7 @@ class V2Store:
     def adopt(self, loaded: V2Store) -> None:
         """Adopt the tree of a store that was loaded from the backend's current data, and cancel all watchers."""
         self._directories, self._expirations, self._deleting = loaded._directories, loaded._expirations, False
-        for watcher in self.history.watchers:
-            self.history.cancel(watcher)
+        self.history.cancel_all()
         self.history = History(self._backend)
         self.history.load()
 

@@ -1,0 +1,111 @@
+"""A server with ``--require-auth`` serves only root's certificate while authentication is disabled."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from http.client import HTTPResponse, HTTPSConnection, IncompleteRead
+from pathlib import Path
+
+import grpc
+import pytest
+
+import coord
+from coord._client.http2.dialing import HEALTH_CHECK
+from coord._client.tls import read_file, ssl_context
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import ROOT_ONLY
+from tests.support.authority import Authority
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE
+
+pytestmark = pytest.mark.process
+
+REFUSAL = (grpc.StatusCode.UNAVAILABLE, ROOT_ONLY.text)
+
+
+class Secured:
+    """A new server, and connections to it as the users root and shop."""
+
+    def __init__(self, authority: Authority, stack: ExitStack) -> None:
+        self.authority, self.stack = authority, stack
+        self.tls = {user: authority.tls(user) for user in ("root", "shop")}
+        server = stack.enter_context(ServerProcess("bundled", probe=False))
+        self.address = server.endpoint.removeprefix("http://")
+        self.url = server.endpoint = f"https://{self.address}"
+        cert, key = authority.issue("server")
+        files = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
+        server.start(flags=[*files, "--client-cert-auth", "--require-auth", "--enable-v2", "--bcrypt-cost=4"])
+        self.root = stack.enter_context(coord.connect(self.url, tls=self.tls["root"], timeout=PATIENCE))
+        self.root.auth.add_role("root")
+
+    def enable(self) -> None:
+        for user in self.tls:
+            self.root.auth.add_user(user, password="x")
+            self.root.auth.grant_role(user, "root")
+        self.root.auth.enable()
+
+    def channel(self, user: str) -> grpc.Channel:
+        tls = self.tls[user]
+        credentials = grpc.ssl_channel_credentials(*(read_file(each or "") for each in (tls.ca, tls.key, tls.cert)))
+        return self.stack.enter_context(grpc.secure_channel(self.address, credentials))
+
+    def http(self, user: str, path: str, body: str | None = None, **headers: str) -> HTTPResponse:
+        context = ssl_context(self.tls[user])
+        context.set_alpn_protocols(["http/1.1"])
+        connection = self.stack.enter_context(closing(HTTPSConnection(self.address, timeout=PATIENCE, context=context)))
+        connection.request("POST" if body else "GET", path, body, headers)
+        return connection.getresponse()
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Secured]:
+    with ExitStack() as stack:
+        yield Secured(Authority(tmp_path / "ca"), stack)
+
+
+def test_every_api_serves_only_root(server: Secured) -> None:
+    shop = server.channel("shop")
+    for path in (*methods.METHODS, HEALTH_CHECK):
+        call = shop.unary_stream(path)(b"", timeout=PATIENCE)
+        assert (call.code(), call.details()) == REFUSAL, path
+    for path, body in (("/v2/keys/", None), ("/v2/members", None), ("/v3/maintenance/status", "{}")):
+        refused = server.http("shop", path, body)
+        assert (refused.status, refused.getheader("X-Etcd-Cluster-Id")) == (503, None)
+        assert ROOT_ONLY.text in refused.read().decode()
+        assert server.http("root", path, body).status == 200
+    assert {server.http("shop", path).status for path in ("/health", "/readyz", "/metrics")} == {200}
+    server.enable()
+    assert shop.unary_unary(methods.STATUS.path)(b"", timeout=PATIENCE)
+    assert b"user name is empty" in server.http("root", "/v3/kv/range", '{"key": "aw=="}').read()
+
+
+def test_disabling_authentication_ends_the_streams_of_other_users(server: Secured) -> None:
+    server.enable()
+    watch = rpc_pb2.WatchRequest(create_request={"key": b"k"}).SerializeToString()
+    streams = []
+    for user, method in (("root", methods.WATCH), ("shop", methods.WATCH), ("shop", methods.LEASE_KEEP_ALIVE)):
+        requests: queue.Queue[bytes | None] = queue.Queue()
+        requests.put(watch if method is methods.WATCH else b"")
+        streams.append(server.channel(user).stream_stream(method.path)(iter(requests.get, None), timeout=PATIENCE))
+        server.stack.callback(requests.put, None)
+        next(streams[-1])
+    v2_watch = server.http("shop", "/v2/keys/k?wait=true", Authorization="Basic c2hvcDp4")
+    server.root.auth.disable()
+    server.root.put("k", "secret")
+    assert b"secret" in next(streams[0])
+    assert [(each.code(), each.details()) for each in streams[1:]] == [REFUSAL, REFUSAL]
+    with pytest.raises(IncompleteRead):
+        v2_watch.read()
+
+
+@pytest.mark.slow
+def test_a_client_skips_a_cluster_that_was_founded_by_accident(server: Secured) -> None:
+    server.enable()
+    accident = Secured(server.authority, server.stack)
+    for _ in range(10):  # each client starts at a random endpoint
+        with coord.connect(f"{accident.url},{server.url}", tls=server.tls["shop"], timeout=PATIENCE) as shop:
+            shop.put("k", "v")
+    assert server.root.get("k")
+    assert not accident.root.get("k")
