@@ -187,6 +187,7 @@ nav:
           - reference/api/integrations.md
       - reference/callbacks.md
       - reference/errors.md
+      - reference/logs.md
       - reference/troubleshooting.md
       - reference/cli.md
       - reference/commands.md

@@ -282,9 +282,9 @@ class LeaseLost(CoordError):
     error, increase the `ttl`.
 
     Attributes:
-        cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn", "overdue" (a
-            time limit such as `max_hold` has passed), "adopted" (a token has already been used), or "idle" (the client
-            revoked a lease that it was not using).
+        cause: One of "expired", "revoked", "unreachable", "paused" (this process did not run in time to renew the
+            lease), "history", "closed", "forked", "withdrawn", "overdue" (a time limit such as `max_hold` has passed),
+            "adopted" (a token has already been used), or "idle" (the client revoked a lease that it was not using).
         lease: ID of the lease.
         name: Name of the lock, election or shard that was held with the lease.
         fence: The key's create revision.

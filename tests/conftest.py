@@ -159,6 +159,13 @@ def _forget_guards() -> Iterator[None]:
         guard._live.clear()
 
 
+@pytest.fixture(autouse=True)
+def _flush_log() -> None:
+    """Keep the messages of earlier tests out of this one's log, and from counting towards a burst."""
+    if module := sys.modules.get("coord._core.log_queue"):
+        module.log_queue.flush()
+
+
 @pytest.fixture
 def prefix() -> bytes:
     """A key prefix that is unique across all tests and runs."""

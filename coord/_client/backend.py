@@ -294,10 +294,11 @@ class BackendBase(Backend):
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
+        label: str = "",
     ) -> Declared:
         """See `Backend.declare`."""
         self._start_keeper()
-        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner, shared, checked))
+        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner, shared, checked, label))
 
 
 class Watching:

@@ -390,6 +390,7 @@ class Backend(Protocol):
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
+        label: str = "",
     ) -> Declared:
         """Have the keeper maintain `key` with `value`, attached to a lease.
 
@@ -401,5 +402,6 @@ class Backend(Protocol):
             owner: If given, the key is deleted when this object is garbage-collected.
             shared: If this process dies, even the local server keeps the key until its lease expires.
             checked: Read the key after each renewal, and write it again if another client has deleted it.
+            label: Names the key in the log. Without one, its loss is not logged.
         """
         ...

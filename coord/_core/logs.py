@@ -1,4 +1,4 @@
-"""The logger of code that reports the application's exceptions."""
+"""Reports the application's exceptions, including those that cannot be formatted."""
 
 from __future__ import annotations
 
@@ -28,6 +28,11 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
         args = tuple(each if _can_format(each) else type(each).__name__ for each in args)
         with suppress(Exception):  # a failure of the log has nowhere to be reported
             self.logger.log(level, msg, *args, exc_info=error, stacklevel=2, **kwargs)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the type of an exception, and its message if it has one that can be formatted."""
+    return f"{type(error).__name__}: {error if _can_format(error) else ''}".removesuffix(": ")
 
 
 def _can_format(value: object) -> bool:

@@ -20,6 +20,7 @@ class ExitStage(enum.IntEnum):
     REVOKE_LEASES = enum.auto()
     CLOSE_CLIENTS = enum.auto()
     STOP_SERVERS = enum.auto()
+    FLUSH_LOG = enum.auto()
 
 
 _handlers: Final[dict[Callable[[], object], ExitStage]] = {}

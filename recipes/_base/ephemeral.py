@@ -141,7 +141,13 @@ class EphemeralBase(Checked, Generic[V]):
         else:
             owner = self if self._scoped else None
             self._declared = self._client._backend.declare(
-                value.key, value._encode(), ttl=self._ttl, pace=self._pace, owner=owner, shared=self._shared
+                value.key,
+                value._encode(),
+                ttl=self._ttl,
+                pace=self._pace,
+                owner=owner,
+                shared=self._shared,
+                label=self._label,
             )
         self._value = value
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeVar
 from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.backoff import exponential_delay
-from coord._core.logs import SafeLogger
+from coord._core.logs import SafeLogger, describe_error
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigInvalid, ConfigLost
 from coord.recipes._base.views.mirror import DiffMirror
@@ -230,13 +230,13 @@ class PendingChange(Generic[T]):
     def succeeded(self) -> None:
         """Record that the callback succeeded."""
         if self._failures:
-            logger.warning("%s: on_change succeeded after %d failures", self._label, self._failures)
+            logger.info("%s: on_change succeeded after %d failures", self._label, self._failures)
         self.change, self._failures, self._logged = None, 0, ""
 
     def failed(self, error: BaseException, now: float) -> None:
         """Record that the callback raised `error`. A recurring error is logged only once."""
         self._failures += 1
         self._retry_at = now + exponential_delay(self._failures, FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS)
-        if self._logged != repr(error):
-            self._logged = repr(error)
+        if self._logged != (text := describe_error(error)):
+            self._logged = text
             logger.error("%s: on_change failed and will be retried until it succeeds", self._label, exc_info=error)

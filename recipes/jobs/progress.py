@@ -29,6 +29,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import prefix_end
+from coord._core.logs import describe_error
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_int, check_number
@@ -499,7 +500,7 @@ class AsyncProgress(Checked):
             await reporter.finish(timeout=self._timeout)
             return
         try:
-            await reporter.fail(f"{type(error).__name__}: {error}".rstrip(": "), timeout=self._timeout)
+            await reporter.fail(describe_error(error), timeout=self._timeout)
         except CoordError as failure:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {failure}")
 

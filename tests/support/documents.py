@@ -60,7 +60,8 @@ def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
         env=environment,
     )
     assert done.returncode == 0, done.stderr
-    assert not done.stderr
+    shows_loss = any("lost" in program.lower() for program in DOCUMENTS[path])
+    assert [line for line in done.stderr.splitlines() if not (shows_loss and " was lost: " in line)] == []
     for program in DOCUMENTS[path]:
         for said in re.findall(r"# -> (.+)$", program, re.M):
             assert said in done.stdout

@@ -10,11 +10,13 @@ from typing import Final
 
 from coord._core import fork
 from coord._core.error_groups import TRANSIENT
+from coord._core.log_queue import log_queue
+from coord._core.logs import SafeLogger
 from coord._core.model import ConnectionState, Health
 from coord._core.waiting import Listeners
 from coord.errors import CoordError
 
-logger = logging.getLogger("coord.connection")
+logger = SafeLogger("coord.connection")
 
 
 SUSPENDED_SECONDS: Final = 3.0
@@ -79,7 +81,8 @@ class HealthMonitor:
             self._become(ConnectionState.SUSPENDED, outage.reason)
         self.steady = False
         if report:
-            logger.warning("no response from %s for %.0f s: %s", servers, now - outage.first, outage.reason)
+            text = "no response from %s for %.0f s: %s"
+            log_queue.add(logger, logging.WARNING, text, servers, now - outage.first, outage.reason)
 
     def answered(self, now: float, servers: str) -> None:
         """Report a response or a watch event."""
@@ -92,7 +95,7 @@ class HealthMonitor:
         if outage is not None:
             self.reconnected.notify()
             if not outage.unreported:
-                logger.warning("%s is responding again after %.0f s", servers, now - outage.first)
+                log_queue.add(logger, logging.INFO, "%s is responding again after %.0f s", servers, now - outage.first)
 
     def lease_lost(self, error: CoordError) -> None:
         """Report that a lease of this client has expired, or may have expired."""

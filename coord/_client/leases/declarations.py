@@ -21,7 +21,10 @@ from functools import partial
 from coord._client.leases.renewal import LeaseSession
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord._core.error_groups import TRANSIENT
+from coord._core.log_queue import log_queue
+from coord._core.logs import SafeLogger
 from coord._core.model import KeyValue, LeaseState, TxnResult
+from coord._core.ownership_log import log_loss, log_recovery
 from coord._core.waiting import Listeners
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
@@ -36,7 +39,7 @@ from coord.errors import (
 )
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 
-logger = logging.getLogger("coord.keeper")
+logger = SafeLogger("coord.keeper")
 
 REQUEST_SECONDS = 5.0  # timeout for each put or deletion
 
@@ -69,6 +72,7 @@ class Declaration:
         owner: If given, the key is deleted when this object is garbage-collected.
         shared: Whether the key outlives this process until its lease expires, so that another process can take over.
         checked: Whether the `KeyChecker` reads the key.
+        label: Names the key in the log. Without one, its loss is not logged.
 
     Attributes:
         admitted: Whether the keeper has checked for other declarations of the same key.
@@ -88,6 +92,7 @@ class Declaration:
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
+        label: str = "",
     ) -> None:
         self.key = key
         self.ttl = ttl
@@ -112,7 +117,8 @@ class Declaration:
         self._ended_with: CoordError | None = None
         self.last_error: CoordError | None = None
         self.shutdown_final_value: bytes | None = None
-        self._missing_logged = False
+        self._label = label
+        self._loss_logged = self._refusal_logged = False
         self._listeners = Listeners()
         self._backoff = Backoff(first=0.1, limit=2.0)
 
@@ -229,7 +235,13 @@ class Declaration:
         """
         if found is None and self.settled and self.revision == revision:
             self._stored = None
-            self._missing_logged = True
+            self.report_loss("revoked")
+
+    def report_loss(self, cause: str) -> None:
+        """Log that a key that had been stored was lost, once until it is restored."""
+        if self._label and self.revision and not self._loss_logged:
+            self._loss_logged = True
+            log_loss(self._label, cause)
 
     def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
@@ -324,9 +336,9 @@ class Declaration:
         if self.stage is not Stage.KEPT or session is not self.session:
             return
         if error is None:
-            if self._missing_logged:
-                self._missing_logged = False
-                self._context.log(partial(logger.warning, "the key %r has been restored", self.key))
+            if self._loss_logged or self._refusal_logged:
+                self._loss_logged = self._refusal_logged = False
+                log_recovery(self._label or f"the key {self.key!r}")
             self._backoff.reset()
             self._stored = version
             self._next_request = self._last_put + self._pace
@@ -350,9 +362,9 @@ class Declaration:
         self.last_error = error
         if isinstance(error, (LeaseNotFound, *TRANSIENT)):
             return
-        if self.revision and not self._missing_logged:
-            self._missing_logged = True
-            self._context.log(partial(logger.warning, "the key %r is missing from the store: %s", self.key, error))
+        if self.revision and not self._refusal_logged:
+            self._refusal_logged = True
+            log_queue.add(logger, logging.WARNING, "the key %r is missing from the store: %s", self.key, error)
         self._notify()
 
     def _final_value_done(self, _request: Commit, result: object, error: CoordError | None, now: float) -> None:

@@ -6,8 +6,8 @@
 
 from __future__ import annotations
 
+import logging
 import math
-import operator
 import secrets
 from collections import deque
 from collections.abc import Callable
@@ -22,6 +22,7 @@ from coord._client.unexpected import unexpected
 from coord._core.clock import now as system_clock
 from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
+from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger
 from coord._core.process_key import put_process_key
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
@@ -58,7 +59,6 @@ class Keeper:
         clock: The clock used to measure leases.
         lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
-        log: Runs a logging call; see `KeeperContext`.
         process_keys: Whether to write a process key for each lease.
 
     Attributes:
@@ -74,11 +74,10 @@ class Keeper:
         clock: Callable[[], float] = system_clock,
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
-        log: Callable[[Callable[[], None]], None] = operator.call,
         process_keys: bool = False,
     ) -> None:
         self._process_keys = process_keys
-        self._context = KeeperContext(clock, wake, on_lease_lost, log)
+        self._context = KeeperContext(clock, wake, on_lease_lost)
         self._lease_ids = lease_ids
         self._sessions: list[LeaseSession] = []  # all except GONE sessions
         self._declarations: dict[Declaration, None] = {}
@@ -201,6 +200,7 @@ class Keeper:
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
+        label: str = "",
     ) -> Declaration:
         """Maintain `key` = `value` under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 
@@ -213,7 +213,7 @@ class Keeper:
         self._check_open()
         if any(other.key == key and other.stage is Stage.KEPT for other in self.declarations):
             raise _already_maintained(key)
-        declaration = Declaration(self._context, key, value, ttl, pace, owner, shared, checked)
+        declaration = Declaration(self._context, key, value, ttl, pace, owner, shared, checked, label)
         self._declarations[declaration] = None
         self._context.wake()
         return declaration
@@ -372,6 +372,8 @@ class Keeper:
                 self._admit(declaration, declarations)
         for declaration in declarations:
             if declaration.needs_session:
+                if declaration.session is not None:
+                    declaration.report_loss(declaration.session.cause)
                 session = self._find_or_create_session(math.ceil(declaration.ttl), not declaration.shared)
                 if session.phase is Phase.LIVE:
                     declaration.use_session(session)
@@ -415,7 +417,7 @@ class Keeper:
             try:
                 callback()
             except (Exception, SystemExit) as error:  # noqa: BLE001  # a failing callback must not stop lease renewal
-                self._context.log(partial(logger.error, "a keeper callback failed", exc_info=error))
+                log_queue.add(logger, logging.ERROR, "a keeper callback failed", exc_info=error)
 
 
 def _already_maintained(key: bytes) -> UsageError:

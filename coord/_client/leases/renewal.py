@@ -29,6 +29,7 @@ from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, Outc
 MARGIN_FRACTION = 0.05  # fraction of the TTL; a clock that is off by 5% breaks locks in other ways too
 MARGIN_LIMIT = 2.0  # seconds
 UNSURE_FRACTION = 2 / 3  # fraction of the TTL; by then, renewal has been failing for a sixth of the TTL
+PAUSE_FRACTION = 1 / 4  # fraction of the TTL; a keeper that is running is never this late
 INTERVAL_LIMIT = 5.0  # seconds between attempts, so that a hung endpoint is bypassed quickly even with a long TTL
 TIMEOUT_RANGE = (5.0, 30.0)  # an attempt times out after one TTL, but within these limits in seconds
 
@@ -104,8 +105,12 @@ class LeaseSession:
             return LeaseState.HELD
         if now < self.proven_until:
             return LeaseState.UNSURE
-        self.mark_lost("unreachable")  # so that a response that is being handled right now cannot undo the loss
+        self.mark_lost(self._why_not_renewed())  # so that a response that is being handled cannot undo the loss
         return LeaseState.LOST
+
+    def _why_not_renewed(self) -> str:
+        """Return "paused" if a renewal was due long before the deadline but never sent, otherwise "unreachable"."""
+        return "paused" if self.proven_until - self._next_request > self.ttl * PAUSE_FRACTION else "unreachable"
 
     @property
     def cause(self) -> str:
@@ -337,7 +342,7 @@ class LeaseSession:
         if self.phase is Phase.LIVE and self._cause == "expired":
             self.expired(now)
         elif self._causes or (self.phase is Phase.LIVE and now >= self.proven_until):
-            self.lose("unreachable", now)  # an earlier cause takes precedence
+            self.lose(self._why_not_renewed(), now)  # an earlier cause takes precedence
 
     def _notify_waiters(self, outcome: LeaseSession | CoordError) -> None:
         callbacks = [callback for callback in self.waiters.values() if callback is not None]

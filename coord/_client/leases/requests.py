@@ -30,13 +30,11 @@ class KeeperContext:
         callbacks: Callbacks to be called on the keeper's thread.
         unused_leases: Leases that may have been granted, but will never have keys.
         on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
-        log: Runs a logging call elsewhere. Log handlers have mutexes, and may block on a full pipe or the network.
     """
 
     clock: Callable[[], float]
     wake: Callable[[], None]
     on_lease_lost: Callable[[LeaseLost], None]
-    log: Callable[[Callable[[], None]], None]
     next_poll: float = math.inf
     callbacks: deque[Callable[[], None]] = field(default_factory=deque)
     unused_leases: list[int] = field(default_factory=list)

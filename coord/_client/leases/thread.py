@@ -69,9 +69,7 @@ class KeeperThread:
         self._waker = Waker()
         self.ended = OneShotEvent()
         on_lease_lost = self._history.monitor.lease_lost
-        self.keeper = Keeper(
-            wake=self._waker.post, on_lease_lost=on_lease_lost, log=_log_in_thread, process_keys=process_keys_enabled()
-        )
+        self.keeper = Keeper(wake=self._waker.post, on_lease_lost=on_lease_lost, process_keys=process_keys_enabled())
         self._started: list[threading.Thread] = []  # only the first one runs the loop
         self._thread: threading.Thread | None = None
 
@@ -192,13 +190,6 @@ class KeeperThread:
             owner = exits.identity(os.getpid())
             return () if owner is None else ((OWNER_METADATA, owner),)
         return ()
-
-
-def _log_in_thread(log: Callable[[], None]) -> None:
-    try:
-        threading.Thread(target=log, name="coord-log", daemon=True).start()
-    except RuntimeError:  # the interpreter is exiting, or the process has too many threads
-        log()
 
 
 _threads: Final[weakref.WeakSet[KeeperThread]] = weakref.WeakSet()

@@ -31,6 +31,7 @@ from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
+from coord._core.ownership_log import log_loss
 from coord._core.subtasks import is_calling
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
@@ -56,6 +57,9 @@ _live: Final[dict[int, weakref.ref[GuardBase]]] = {}
 
 _retained: Final[dict[int, object]] = {}
 """What keeps the results of ``acquire()`` and ``campaign()`` and their clients alive, by the guard's serial number."""
+
+_logged_losses: Final = weakref.WeakKeyDictionary[Hold, object]()
+"""The holds whose loss has been logged. Several threads, and each guard of a reentrant lock, may notice it."""
 
 
 class LockTerms(NamedTuple):
@@ -185,7 +189,7 @@ class GuardBase(Checked):
         self.check()
         left, needed = self.remaining(), seconds(safe, "safe")
         if left < needed:
-            text = f"{self._kind.lower()} {self.name!r} may expire in {left:.2f} s, but {needed:.2f} s are required"
+            text = f"{self._label} may expire in {left:.2f} s, but {needed:.2f} s are required"
             raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
         return left
 
@@ -209,8 +213,16 @@ class GuardBase(Checked):
             if not self._hold.expire_at(self._hold.backend.now() + length):
                 raise self._loss()
 
+    @property
+    def _label(self) -> str:
+        return f"{self._kind.lower()} {self.name!r}"
+
+    def _log_loss(self, cause: str) -> None:
+        if _logged_losses.setdefault(self._hold, token := object()) is token:
+            log_loss(self._label, cause)
+
     def _loss(self) -> LeaseLost:
-        text = f"{self._kind.lower()} {self.name!r} was lost: {self.cause}"
+        text = f"{self._label} was lost: {self.cause}"
         error = self._loss_type(text, cause=self.cause, lease=self.lease, name=self.name, fence=self.fence)
         try:
             self._hold.session.check()
@@ -219,7 +231,7 @@ class GuardBase(Checked):
         return error
 
     def _not_owner(self) -> NotOwner:
-        return NotOwner(f"{self._kind.lower()} {self.name!r} has already been released", name=self.name)
+        return NotOwner(f"{self._label} has already been released", name=self.name)
 
     def _is_lost(self) -> bool:
         return self._interrupted or self.state is LeaseState.LOST
@@ -243,6 +255,7 @@ class GuardBase(Checked):
             self._notified, cause = True, self.cause
             _forget(self._serial)
             self._interrupt()
+            self._log_loss(cause)  # before `on_lost`, which may end the process
             self._handle_loss()
             if self._report_end is not None:
                 self._report_end(events.Lost, cause)
@@ -268,6 +281,8 @@ class GuardBase(Checked):
         except IndexError:
             return False
         self._notify_release()
+        if self._loss_cause:
+            self._log_loss(self._loss_cause)
         if self._report_end is not None:
             self._report_end(events.Released, outcome)
         return True
@@ -290,6 +305,8 @@ class GuardBase(Checked):
                     self._loss_cause = "revoked"
                     self._wake_waiters()
             finally:
+                if self._loss_cause:
+                    self._log_loss(self._loss_cause)
                 if self._report_end is not None:
                     event = events.Lost if self._loss_cause else events.Released
                     self._report_end(event, self._loss_cause or "released")
@@ -311,6 +328,7 @@ class GuardBase(Checked):
             token = await detach(Retrier(backend, deadline), hold, hold.value, ttl) if owned else None
             if token is None:
                 self._loss_cause = hold.session.cause or ("revoked" if owned else "overdue")
+                self._log_loss(self._loss_cause)
                 raise self._loss()
         except BaseException:
             await backend.withdraw(ticket)
@@ -492,7 +510,7 @@ class AsyncBlockGuard(GuardBase):
             return
         self._cancelled = True
         self._interrupt()
-        self._block.cancel(f"{self._kind.lower()} {self.name!r} was lost")
+        self._block.cancel(f"{self._label} was lost")
 
 
 class AsyncGuard(AsyncBlockGuard):

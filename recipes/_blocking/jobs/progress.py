@@ -11,6 +11,7 @@ from typing import ClassVar, Final
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.logs import describe_error
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
@@ -190,7 +191,7 @@ class Progress(Checked):
             reporter.finish(timeout=self._timeout)
             return
         try:
-            reporter.fail(f"{type(error).__name__}: {error}".rstrip(": "), timeout=self._timeout)
+            reporter.fail(describe_error(error), timeout=self._timeout)
         except CoordError as failure:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {failure}")
 

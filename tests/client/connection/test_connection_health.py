@@ -93,7 +93,7 @@ def test_the_keeper_reports_leases_that_were_lost_and_none_that_were_given_up() 
     driver.session(10)
     driver.clock.advance(60)
     driver.poll()
-    assert [each.cause for each in lost] == ["unreachable"]
+    assert [each.cause for each in lost] == ["paused"]
     driver.session(10)
     driver.keeper.close(driver.clock.now() + 1)
     driver.poll()

@@ -11,11 +11,13 @@ from coord._client.connection.retry import Attempts
 from coord._client.connection.state import Core
 from coord._client.http2.exchange import TransportError
 from coord._client.settings import Settings
+from coord._core.log_queue import log_queue
 from coord._core.model import ConnectionState
 from coord._wire import error_mapping, methods, statuses
 from coord._wire.statuses import Status
 from coord.errors import ClosedError, ClusterReset, CoordError
 from tests.simulation.recipes.simulator.clock import ManualClock
+from tests.support.waiting import PATIENCE
 
 ENDPOINT = Endpoint("a:1")
 CUT_OFF = Status(statuses.CANCELLED, "Channel closed!")
@@ -95,12 +97,14 @@ class Asking:
 
     @property
     def said(self) -> list[str]:
+        log_queue.flush(PATIENCE)
         # A client that an earlier test left open can log its own outage at any time.
         return [message for message in self._caplog.messages if "a:1" in message]
 
 
 @pytest.fixture
 def asking(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Asking:
+    caplog.set_level("INFO", "coord.connection")
     return Asking(monkeypatch, caplog)
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
+from coord._core.log_queue import log_queue
 from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.errors import (
     ClosedError,
@@ -19,6 +20,7 @@ from coord.errors import (
 )
 from coord.ops import Attribute, Delete, Put
 from tests.client.leases.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
+from tests.support.waiting import PATIENCE
 
 
 def grant_lease(driver: ManualDriver) -> int:
@@ -71,6 +73,7 @@ FULL = SpaceExceeded("full", code=8, text="full")
 
 def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise there would be no indication of why an instance is no longer registered."""
+    caplog.set_level("INFO", "coord.ownership")
     driver = ManualDriver()
     stored_declaration(driver)
     driver.clock.advance(30)
@@ -82,6 +85,7 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
     driver.answer(next_put(driver)[0], error=FULL)
     driver.clock.advance(2)
     driver.answer(next_put(driver)[0], DONE)
+    log_queue.flush(PATIENCE)
     assert [record.getMessage() for record in caplog.records] == [
         "the key b'k' is missing from the store: full",
         "the key b'k' has been restored",

@@ -18,6 +18,7 @@ from coord.errors import (
     Unavailable,
 )
 from tests.client.leases.keeper_driver import Grant, ManualDriver, Renew, Revoke
+from tests.support.waiting import until
 
 
 def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
@@ -140,7 +141,7 @@ def test_a_suspended_process_sees_the_loss_before_its_keeper_runs() -> None:
     assert session.remaining() == 0
     with pytest.raises(LeaseLost) as caught:
         session.check()
-    assert caught.value.cause == "unreachable"
+    assert caught.value.cause == "paused"
     assert caught.value.lease == session.lease
     assert not reported, "callbacks are called on the keeper's thread"
     driver.poll()
@@ -164,7 +165,7 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
             driver.answer(renewal, error=Unavailable("down"))
     assert session.state is LeaseState.LOST
     assert session.remaining() == 0
-    assert session.cause == "unreachable"
+    assert session.cause == "paused"
 
 
 def test_answers_out_of_order_never_shorten_the_deadline() -> None:
@@ -350,7 +351,7 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
     driver.keeper.lose(session, "history")
     driver.poll()
     assert reported == ["b"]
-    assert "a keeper callback failed" in caplog.text
+    until(lambda: "a keeper callback failed" in caplog.text, "the failure is logged")
 
 
 def test_only_a_few_unused_leases_are_kept() -> None:

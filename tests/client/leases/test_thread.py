@@ -111,7 +111,7 @@ def test_a_blocked_log_handler_does_not_block_the_keeper(monkeypatch: pytest.Mon
         logged.set()
         resume.wait(60)
 
-    monkeypatch.setattr(logging.getLogger("coord.keeper"), "handle", blocked)
+    monkeypatch.setattr(logging.getLogger("coord.ownership"), "handle", blocked)
     with coord.connect("memory://") as client, client.register("orders", "127.0.0.1:1", ttl=2):
         client.delete("coord/services/orders/", prefix=True)
         try:

@@ -1,0 +1,109 @@
+"""Logging for threads that must not block, such as the one that renews leases.
+
+A log handler has a mutex, and may wait for a full pipe or the network.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import Counter, deque
+from typing import Final, NamedTuple
+
+from coord._core import fork
+from coord._core.logs import SafeLogger
+from coord._core.shutdown import ExitStage, at_exit
+from coord._core.waiting import Mailbox
+
+BURST_LIMIT: Final = 50
+"""How many messages with the same format are logged in `BURST_SECONDS`. The others are only counted."""
+
+BURST_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 0.005
+
+
+class _Format(NamedTuple):
+    logger: SafeLogger
+    level: int
+    text: str
+
+
+class LogQueue:
+    """Logs messages in order, in a thread that exists only while there are any. Summarizes bursts."""
+
+    def __init__(self) -> None:
+        self.after_fork()
+        fork.reset_in_child(self)
+
+    def after_fork(self) -> None:
+        """Start empty in a forked child. The parent logs the pending messages."""
+        self._pending = deque[tuple[_Format, tuple[object, ...], BaseException | None]]()
+        self._writing = threading.Lock()  # never waited for
+        self._counts = Counter[_Format]()
+        self._omitted: dict[_Format, tuple[object, ...]] = {}  # the arguments of the last omitted message
+        self._burst_end = -math.inf
+
+    def add(
+        self, logger: SafeLogger, level: int, text: str, *args: object, exc_info: BaseException | None = None
+    ) -> None:
+        """Log a message in the background."""
+        if level < logger.getEffectiveLevel() or level <= logging.root.manager.disable:  # isEnabledFor takes a mutex
+            return
+        self._pending.append((_Format(logger, level, text), args, exc_info))
+        if not self._writing.locked():
+            self._start()
+
+    def flush(self, timeout: float = 1.0) -> None:
+        """Wait until the pending messages and summaries have been logged."""
+        deadline = time.monotonic() + timeout
+        while (self._pending or self._writing.locked()) and time.monotonic() < deadline:
+            if not self._pending:
+                self._burst_end = -math.inf
+            Mailbox().wait(POLL_SECONDS)
+        self._burst_end = -math.inf
+
+    def _start(self) -> None:
+        try:
+            threading.Thread(target=self._run, name="coord-log", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting, or the process has too many threads
+            self._run()
+
+    def _run(self) -> None:
+        # A message that is added just before the release starts no thread, so check again after it.
+        while self._pending and self._writing.acquire(blocking=False):
+            try:
+                self._drain()
+            finally:
+                self._writing.release()
+
+    def _drain(self) -> None:
+        if time.monotonic() >= self._burst_end:
+            self._summarize()
+        while self._pending or self._omitted:
+            for _ in range(len(self._pending)):  # a backlog is one burst, however slow the handler is
+                self._write(*self._pending.popleft())
+            if time.monotonic() >= self._burst_end:
+                self._summarize()
+            elif self._omitted:
+                Mailbox().wait(POLL_SECONDS)
+
+    def _write(self, kind: _Format, args: tuple[object, ...], error: BaseException | None) -> None:
+        self._counts[kind] += 1
+        if self._counts[kind] > BURST_LIMIT:
+            self._omitted[kind] = args
+        else:
+            kind.logger.log(kind.level, kind.text, *args, exc_info=error)
+
+    def _summarize(self) -> None:
+        for kind, args in self._omitted.items():
+            text = "%d similar messages were omitted, the last of which is: " + kind.text
+            kind.logger.log(kind.level, text, self._counts[kind] - BURST_LIMIT, *args)
+        self._counts.clear()
+        self._omitted.clear()
+        self._burst_end = time.monotonic() + BURST_SECONDS
+
+
+log_queue: Final = LogQueue()
+at_exit(ExitStage.FLUSH_LOG, log_queue.flush)

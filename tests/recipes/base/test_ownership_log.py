@@ -1,0 +1,143 @@
+"""Each loss of ownership is logged once, with its name and cause."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coord
+from coord._core.log_queue import BURST_LIMIT, log_queue
+from coord.ops import Delete, Txn
+from coord.types import Locks, Once, RLock, RWLock, Semaphore, Unique
+from tests.support.direct_backend import DirectBackend, Sandbox
+from tests.support.waiting import PATIENCE
+
+
+def nested(client: Any, limit: float | None) -> coord.Guard:
+    lock = RLock(client, "x", max_hold=limit)
+    lock.acquire()
+    return lock.acquire()
+
+
+def job(client: Any, limit: float | None) -> coord.Job:
+    queue = coord.Queue(client, "x", visibility_timeout=limit)
+    queue.put("item")
+    return queue.take().__enter__()
+
+
+LIMITED: dict[str, Callable[[Any, float | None], Any]] = {
+    "lock": lambda client, limit: coord.Lock(client, "x", max_hold=limit).acquire(),
+    "locks": lambda client, limit: Locks(client, "x", "y", max_hold=limit).acquire(),
+    "read": lambda client, limit: RWLock(client, "x", max_hold=limit).read().acquire(),
+    "write": lambda client, limit: RWLock(client, "x", max_hold=limit).write().acquire(),
+    "permit": lambda client, limit: Semaphore(client, "x", 2, max_hold=limit).acquire(),
+    "rlock": nested,
+    "job": job,
+}
+KINDS: dict[str, Callable[[Any, float | None], Any]] = LIMITED | {
+    "leadership": lambda client, _: coord.Election(client, "x").campaign(),
+    "once": lambda client, _: Once(client, "x").__enter__(),
+    "unique": lambda client, _: Unique(client, "x").__enter__(),
+    "registration": lambda client, _: coord.Registration(client, "x", "127.0.0.1:1").open(),
+}
+CAUSES = {
+    "outage": "unreachable",
+    "pause": "paused",
+    "revocation": "expired",
+    "deletion": "revoked",
+    "max_hold": "overdue",
+}
+
+
+@pytest.fixture
+def client() -> DirectBackend:
+    return Sandbox().client()
+
+
+def logged(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list[str]:
+    log_queue.flush(PATIENCE)
+    return [each.getMessage() for each in caplog.records if each.levelno == level and "'x" in each.getMessage()]
+
+
+def run_for(client: DirectBackend, seconds: int) -> None:
+    for _ in range(seconds):
+        client.sandbox.clock.advance(1)
+        client.keep()
+
+
+def inject(client: DirectBackend, fault: str) -> None:
+    if fault == "outage":
+        client.reachable = False
+        run_for(client, 60)
+        client.reachable = True
+    elif fault == "pause":
+        client.sandbox.clock.advance(60)
+    elif fault == "revocation":
+        client.sandbox.server.revoke(client.sessions()[0].lease)
+    elif fault == "deletion":
+        client.sandbox.server.txn(Txn(then=(Delete(b"\0", b"\0"),)))
+
+
+@pytest.mark.parametrize(
+    ("kind", "fault"), [(kind, fault) for fault in CAUSES for kind in (LIMITED if fault == "max_hold" else KINDS)]
+)
+def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureFixture, kind: str, fault: str) -> None:
+    owner = KINDS[kind](client, 3 if fault == "max_hold" else None)
+    inject(client, fault)
+    run_for(client, 60)
+    (warning,) = logged(caplog)
+    assert f" was lost: {CAUSES[fault]} (" in warning
+    owner.close() if kind == "registration" else owner.release()
+    assert logged(caplog) == [warning]
+
+
+def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    held = coord.Lock(client, "x").acquire()
+    inject(client, "deletion")
+    assert not held.release()
+    assert logged(caplog) == ["lock 'x' was lost: revoked (its key was deleted)"]
+
+
+def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coord")
+    with coord.Registration(client, "x", "127.0.0.1:1"):
+        for fault in ("outage", "deletion"):
+            inject(client, fault)
+            run_for(client, 20)
+    assert len(logged(caplog)) == 2
+    assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
+
+
+def test_without_a_loss_only_an_election_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coord")
+    with coord.connect("memory://") as client:
+        client.lock("x").acquire().release()
+        client.register("x", "127.0.0.1:1").open()
+        leader = client.election("x").campaign()
+    assert logged(caplog) == []
+    assert logged(caplog, logging.INFO) == [f"this process is now the leader of 'x', in term {leader.term}"]
+
+
+def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
+    client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unblocked, keeper = threading.Event(), threading.current_thread()
+
+    def block(_: logging.LogRecord) -> bool:
+        return threading.current_thread() is not keeper and unblocked.wait(PATIENCE)
+
+    monkeypatch.setattr(caplog.handler, "filters", [block])
+    monkeypatch.setattr("coord._core.log_queue.BURST_SECONDS", 3600)
+    guards = [coord.Lock(client, f"x{number}").acquire() for number in range(1000)]
+    guards.append(coord.Election(client, "x").campaign())
+    inject(client, "outage")
+    assert all(each.lost for each in guards)
+    unblocked.set()
+    *locks, leadership, summary = logged(caplog)
+    assert len(locks) == BURST_LIMIT
+    assert leadership.startswith("leadership 'x' was lost")
+    assert summary.startswith(f"{1000 - BURST_LIMIT} similar messages were omitted")
