@@ -3,6 +3,7 @@
 import struct
 from typing import Final
 
+from coord.server.mvcc.range_counts import RangeCounts
 from coord.server.mvcc.records import REVISION_KEY_LEN, tombstone_keys, unpack_main
 from coord.server.mvcc.sorted_keys import SortedKeys
 from coord.server.runtime.invariant import InvariantBroken
@@ -35,6 +36,7 @@ class KeyIndex:
         # A history is never empty, and ends with a tombstone if the key is deleted. It is immutable until it grows.
         self.history: dict[bytes, bytes | bytearray] = {}
         self._deleted = SortedKeys()  # exactly the keys of `history` that are not in `live`
+        self.range_counts = RangeCounts()
 
     # --- writes
 

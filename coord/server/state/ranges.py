@@ -196,24 +196,31 @@ def describe(store: Store, key: bytes, stored: bytes, *, complete: bool) -> tupl
 
 
 def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
-    """Read records in key order. At an old revision, the scan continues past the limit to count the keys."""
+    """Read records in key order. Unless their number is known, the scan continues past the limit to count them."""
     limit = max(request.limit, 0)
-    count = None
-    if limit and revision == store.read_revision:
-        count = store.index.count(*bounds(request.key, request.range_end))
-    taken = seen = 0
+    count = _known_count(store, request, revision) if limit else None
+    taken, seen, last = 0, 0, b""
     for units, found in scan(store, request.key, request.range_end, revision, min(limit, SLICE)):
         seen += len(found)
         yield units, b""
-        if not request.count_only:
-            wanted = [stored for _, stored in (found[: limit - taken] if limit else found)]
-            taken += len(wanted)
-            for cost, records in store.fetch_batches(wanted):
+        if not request.count_only and (wanted := found[: limit - taken] if limit else found):
+            taken, last = taken + len(wanted), wanted[-1][0]
+            for cost, records in store.fetch_batches([stored for _, stored in wanted]):
                 yield cost, _encode_kvs(records, request)
         if count is not None and taken == limit:
             seen = count
             break
-    yield 0, _encode_more_and_count(taken < seen and not request.count_only, seen)
+    more = taken < seen and not request.count_only
+    # Reads without a revision, such as those of a queue's head, are so frequent that they would evict all others.
+    if more and 0 < request.revision <= store.revision:
+        store.index.range_counts.add(last + b"\0", request.range_end, revision, seen - taken)
+    yield 0, _encode_more_and_count(more, seen)
+
+
+def _known_count(store: Store, request: pb.RangeRequest, revision: int) -> int | None:
+    if revision == store.read_revision:
+        return store.index.count(*bounds(request.key, request.range_end))
+    return store.index.range_counts.get(request.key, request.range_end, revision)
 
 
 def _filtered_or_sorted(store: Store, request: pb.RangeRequest, revision: int) -> Parts:

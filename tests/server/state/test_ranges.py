@@ -126,6 +126,21 @@ def test_a_compaction_between_the_slices_removes_nothing(big):
     assert not big.sm.compaction_pending
 
 
+def test_a_paged_read_is_linear_while_others_write(big):
+    requests = [Range(key=b"0", range_end=end, limit=100, revision=at) for end in (b"3", b"9") for at in (2501, 3501)]
+    totals, work = (2500, 3000, 2500, 3500), 0
+    for done in range(0, 2500, 100):
+        big.delete(b"%04d" % (done + 150))
+        for request, total in zip(requests, totals, strict=True):
+            units, parts = zip(*ranges.read(big.sm.store, request, big.sm.revision), strict=True)
+            page = pb.RangeResponse.FromString(b"".join(parts))
+            assert [int(kv.key) for kv in page.kvs] == list(range(done, done + 100))
+            assert (page.count, page.more) == (total - done, total > done + 100)
+            request.key = page.kvs[-1].key + b"\0"
+            work += sum(units)
+    assert work < 8 * sum(totals)
+
+
 def reading(*reads: pb.RangeRequest) -> pb.TxnRequest:
     return pb.TxnRequest(success=[pb.RequestOp(request_range=read) for read in reads])
 
