@@ -174,7 +174,7 @@ def _assemble(
         replica.fatal(error)
 
     def raise_alarm() -> None:
-        member.raise_no_space_alarm()
+        member.raise_no_space_alarm(for_quota=True)
 
     identity, metrics = MemberIdentity(recovered.metadata.cluster_id, recovered.metadata.member_id), Metrics()
     backend = MemoryBackend() if storage is None else storage.backend

@@ -101,7 +101,7 @@ class LocalMember:
         self._disk = disk
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
-        self._clears_alarm = False
+        self._clears_alarm = False  # whether the alarm that is set or proposed ends without an operator
         self.full_disk = FullDisk(
             replica, network, log_writer, lambda: disk is not None and disk.flusher.disk_full, self.raise_no_space_alarm
         )
@@ -329,19 +329,19 @@ class LocalMember:
             if self._disk is not None:
                 await self._disk.flusher.stop(healthy=self.replica.failure is None)
 
-    def raise_no_space_alarm(self) -> None:
-        """Propose the NOSPACE alarm for this member, unless it is set."""
-        if not self._has_alarm():
-            self._clears_alarm = self.config.unattended
+    def raise_no_space_alarm(self, *, for_quota: bool = False) -> None:
+        """Propose the NOSPACE alarm for this member's disk or quota, unless it is set."""
+        if not self._has_alarm() and not self._alarm.in_progress:
+            self._clears_alarm = self.config.unattended or (for_quota and not self.config.auto_compaction_retention)
             self._alarm.activate()
 
     def _has_alarm(self) -> bool:
         return any(alarm.memberID == self.identity.member_id for alarm in self.state.alarms.get(NOSPACE))
 
     def _has_room(self) -> bool:
-        """Return whether a tenth of the quota is free, so that the alarm will not recur soon."""
+        """Return whether so much of the quota is free that the alarm will not recur soon."""
         quota = self.config.quota_bytes
-        return not quota or 10 * self.backend.size_in_use < 9 * quota
+        return not quota or self.backend.size_in_use < quota * (0.9 if self.config.unattended else 0.5)
 
     def _stop_timers(self) -> None:
         for timer in self._timers:
@@ -352,6 +352,8 @@ class LocalMember:
         self.full_disk.clear_alarms_of_removed_members()
         if self.full_disk.is_full:
             self.full_disk.check()
-        elif self._clears_alarm and self._has_alarm() and self._has_room():
+        elif not self._has_alarm():
+            self._clears_alarm &= self._alarm.in_progress  # an operator may raise the next one
+        elif self._clears_alarm and self._has_room():
             _log.info("space is available again; accepting writes")
             self._alarm.deactivate()

@@ -253,7 +253,7 @@ def test_hash(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_space(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
-    server = fresh_server("--quota-backend-bytes=200000")
+    server = fresh_server("--quota-backend-bytes=200000", "--auto-compaction-retention=0")  # the alarm stays
     with any_client(kind, server.endpoint) as f:
         refused = None
         for number in range(2000):

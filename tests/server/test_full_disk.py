@@ -106,7 +106,7 @@ def test_a_member_that_is_cut_off_raises_no_alarm(tmp_path: Path, monkeypatch: p
             set_full(follower, True)
             await until(lambda: resume.call_count > 1)
         assert follower.member.full_disk.out_of_service
-        assert not follower.member._alarm._proposer.in_progress
+        assert not follower.member._alarm.in_progress
 
     run(tmp_path, scenario)
 

@@ -145,6 +145,11 @@ class NoSpaceAlarm:
         self._member_id = member_id
         self._proposer = BackgroundProposer(propose, "change the NOSPACE alarm")
 
+    @property
+    def in_progress(self) -> bool:
+        """Whether a proposal is pending."""
+        return self._proposer.in_progress
+
     def activate(self) -> None:
         """Propose the alarm, unless an earlier proposal is still pending."""
         self._propose_once(AlarmRequest.AlarmAction.ACTIVATE)

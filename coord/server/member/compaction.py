@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from coord._wire.rpc_pb2 import CompactionRequest
+from coord._wire.rpc_pb2 import NOSPACE, CompactionRequest
 from coord._wire.statuses import COMPACTED, Refused
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.replica import Replica
@@ -30,6 +30,8 @@ _MIN_RETENTION_S = 300.0
 """A client that reconnects must be able to resume its watches, however fast the others write."""
 
 _QUOTA_NEAR, _QUOTA_VERY_NEAR = 0.7, 0.8
+_QUOTA_DURING_ALARM = 0.4
+"""A member clears its alarm below half of the quota, and its database may be somewhat larger than the leader's."""
 
 UNATTENDED_REVISIONS = 100_000
 """The history retained by the local and embedded servers, which should use little memory."""
@@ -100,13 +102,11 @@ class DefaultPolicy:
 
     interval_s = 30.0
 
-    def __init__(
-        self, now: float, revision: int, compacted: Callable[[], int], quota_used: Callable[[], float]
-    ) -> None:
-        """`compacted` returns the compacted revision, and `quota_used` the fraction of the quota that is in use."""
-        self._compacted = compacted
+    def __init__(self, now: float, state: StateMachine, quota_used: Callable[[], float]) -> None:
+        """`quota_used` returns the fraction of the quota that is in use."""
+        self._state = state
         self._quota_used = quota_used
-        self._seen = deque([(now, revision)])  # back to the newest sample that is a day old
+        self._seen = deque([(now, state.revision)])  # back to the newest sample that is a day old
         self._last = now
 
     def target(self, now: float, revision: int) -> int:
@@ -114,9 +114,10 @@ class DefaultPolicy:
         self._seen.append((now, revision))
         while self._seen[1][0] <= now - _DEFAULT_RETENTION_S:
             self._seen.popleft()
-        compacted = self._compacted()
+        compacted = self._state.compact_revision
         target = max(self._revision_at(now - _DEFAULT_RETENTION_S), revision - _DEFAULT_REVISIONS, compacted)
-        if (used := self._quota_used()) >= _QUOTA_VERY_NEAR:
+        used = self._quota_used()
+        if used >= (_QUOTA_DURING_ALARM if self._state.alarms.is_set(NOSPACE) else _QUOTA_VERY_NEAR):
             target = revision
         elif used >= _QUOTA_NEAR:
             target = (target + revision) // 2
@@ -142,7 +143,7 @@ def make_compaction_policy(
         if config.unattended:
             return RevisionPolicy(UNATTENDED_REVISIONS)
         quota = config.quota_bytes or math.inf
-        return DefaultPolicy(now, state.revision, lambda: state.compact_revision, lambda: size() / quota)
+        return DefaultPolicy(now, state, lambda: size() / quota)
     if not config.retention:
         return None
     if config.auto_compaction_mode == "revision":

@@ -28,6 +28,7 @@ class Server:
         self.is_leader = True
         self.state = self
         self.compact_revision = 0
+        self.alarms = Mock(is_set=lambda _: False)
         self.proposed: list[tuple[float, int]] = []
         self.answer: Any = None
         config = ServerConfig(auto_compaction_mode=mode, auto_compaction_retention=retention)
@@ -144,6 +145,15 @@ def test_the_default_retention(rate: int, revision_bytes: int, hours: int, least
         server.run(server.policy.interval_s)
         assert (least if server.proposed else 0) <= server.kept <= most
     assert server.proposed
+
+
+def test_during_an_alarm_the_default_compaction_frees_half_of_the_quota() -> None:
+    server = Server(rate=1, revision_bytes=QUOTA_DEFAULT // 1000)
+    server.run(600)
+    assert not server.proposed
+    server.alarms.is_set = lambda _: True
+    server.run(30)
+    assert 300 <= server.kept < 500
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,80 @@
+"""Which NOSPACE alarms a member clears by itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused
+from coord.server.config import flags
+from coord.server.local_member import LocalMember
+from coord.server.server import Server
+
+
+@asynccontextmanager
+async def running(directory: Path, *options: str) -> AsyncIterator[LocalMember]:
+    urls = [f"--{name}-urls=http://127.0.0.1:0" for name in ("listen-client", "advertise-client", "listen-peer")]
+    words = [*urls, *options, "--unsafe-no-fsync", "--quota-backend-bytes=4000000", f"--data-dir={directory}/data"]
+    server = Server(flags.build(flags.split(words)[0]))
+    await server.start()
+    try:
+        yield server.member
+    finally:
+        await server.stop()
+
+
+async def fill(member: LocalMember) -> None:
+    with suppress(Refused):
+        for number in range(50):
+            await member.replica.propose(put=pb.PutRequest(key=b"%02d" % number, value=bytes(100_000)))
+    assert await has_alarm(member)
+
+
+async def shrink(member: LocalMember, keep: int) -> None:
+    await member.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"%02d" % keep, range_end=b"\0"))
+    await member.replica.propose(compaction=pb.CompactionRequest(revision=member.state.revision))
+    await member.compaction_finished(member.state.revision)
+
+
+async def has_alarm(member: LocalMember) -> bool:
+    """Return whether there is an alarm after the member has had the chance to clear it."""
+    for _ in range(3):
+        member._maintain()
+        await member.replica.propose(alarm=pb.AlarmRequest(action="GET"))
+    return bool(member.state.alarms)
+
+
+@pytest.mark.parametrize("next_cause", ["operator", "disk"])
+def test_only_the_alarm_for_the_quota_is_cleared_below_half_of_it(tmp_path: Path, next_cause: str) -> None:
+    async def main() -> None:
+        async with running(tmp_path) as member:
+            await fill(member)
+            await shrink(member, keep=22)
+            assert await has_alarm(member)
+            await shrink(member, keep=16)
+            assert not await has_alarm(member)
+            if next_cause == "disk":
+                member.raise_no_space_alarm()
+            else:
+                alarm = pb.AlarmRequest(action="ACTIVATE", memberID=member.identity.member_id, alarm="NOSPACE")
+                await member.replica.propose(alarm=alarm)
+            assert await has_alarm(member)
+
+    asyncio.run(main())
+
+
+def test_the_alarm_stays_with_a_retention_and_after_a_restart(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with running(tmp_path, "--auto-compaction-retention=1h") as member:
+            await fill(member)
+            await shrink(member, keep=0)
+            assert await has_alarm(member)
+        async with running(tmp_path) as member:
+            assert await has_alarm(member)
+
+    asyncio.run(main())
