@@ -12,12 +12,14 @@ own entry in the history before it retries. A duplicate or delayed request there
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from coord._core.model import Default, KeyValue, RangeResult
-from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, UsageError
+from coord._core.keys import as_text
+from coord._core.model import Default, KeyValue, RangeResult, TxnResult
+from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, RequestTooLarge, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
 from coord.recipes.config.history import ChangeMetadata, encode_entry, is_written_by, parse_entry
@@ -31,6 +33,8 @@ from coord.recipes.config.schema import (
     leaf_at,
     parent_paths,
 )
+
+logger = logging.getLogger("coord.config")
 
 MAX_OPERATIONS: Final = 60
 """The maximum number of individually compared fields, and of operations at one level of a transaction.
@@ -231,12 +235,11 @@ class Update:
         retrier = self._retrier
         seen = await read_snapshot(self._keys, retrier)
         while (texts := transform(seen)) != seen.texts or self._attempts:
-            number = self._next_number(seen)
-            answer, in_doubt = await retrier.resolve(self._request(seen, texts, number), in_doubt=retrier.in_doubt)
+            number, answer = await self._send(seen, texts, changed_fields(seen.recorded_texts, seen.texts))
             change = AppliedChange(seen.texts, texts, answer.header.revision)
             if answer.succeeded:
                 return change
-            if in_doubt:
+            if retrier.in_doubt:
                 self._attempts.append((number, change))
             if (own := self._find_own_entry(answer.range(2).items)) is not None:
                 return own
@@ -246,7 +249,26 @@ class Update:
                 retrier.in_doubt, self._attempts = False, []
         return AppliedChange(seen.texts, texts, seen.last_modified)
 
-    def _request(self, seen: Snapshot, texts: Mapping[str, str], number: int) -> Txn:
+    async def _send(self, seen: Snapshot, texts: Mapping[str, str], edited: Sequence[str]) -> tuple[int, TxnResult]:
+        """Send the change, and return the number of its history entry and the response.
+
+        The fields that were `edited` outside coord get an entry of their own before it, if that fits in the request.
+        """
+        retrier, number = self._retrier, self._last_number(seen) + (2 if edited else 1)
+        try:
+            answer, _ = await retrier.resolve(self._request(seen, texts, number, edited), in_doubt=retrier.in_doubt)
+        except RequestTooLarge as error:
+            name, size = as_text(self._keys.prefix), len(encode_entry(self._metadata, (), texts))
+            subject = f"the configuration {name!r} ({len(texts):,} fields, {size / 1024:,.0f} KiB)"
+            if not edited:
+                message = f"{subject} does not fit in one request together with the changed fields: {error}"
+                raise RequestTooLarge(message, **error.facts) from error
+            number, answer = await self._send(seen, texts, ())
+            if answer.succeeded or retrier.in_doubt:
+                logger.warning("%s is too large to give an edit made outside coord its own history entry", subject)
+        return number, answer
+
+    def _request(self, seen: Snapshot, texts: Mapping[str, str], number: int, edited: Sequence[str]) -> Txn:
         keys = self._keys
         changed = changed_fields(seen.texts, texts)
         ops: list[Op] = [
@@ -255,9 +277,8 @@ class Update:
             else Delete(keys.field_key(path))
             for path in changed
         ]
-        others = changed_fields(seen.recorded_texts, seen.texts)
-        if self._keep > 1 and others:
-            ops.append(Put(keys.entry_key(number - 1), encode_entry(self._metadata, others, seen.texts, seen.revision)))
+        if self._keep > 1 and edited:
+            ops.append(Put(keys.entry_key(number - 1), encode_entry(self._metadata, edited, seen.texts, seen.revision)))
         ops.append(Put(keys.entry_key(number), encode_entry(self._metadata, changed, texts)))
         if number > self._keep:
             ops.append(Delete(keys.entry_key(0), keys.entry_key(number - self._keep + 1)))
@@ -282,15 +303,14 @@ class Update:
             *(Compare(item.key, Attribute.MOD, Relation.EQUAL, item.mod_revision) for item in compared),
         )
 
-    def _next_number(self, seen: Snapshot) -> int:
-        """Return the history entry number for this change."""
+    def _last_number(self, seen: Snapshot) -> int:
+        """Return the number of the newest history entry, or 0 if there is none."""
         last = 0 if seen.last_entry is None else self._keys.entry_number(seen.last_entry.key)
         if seen.last_entry is not None and not last:
             raise ConfigInvalid(
                 f"{seen.last_entry.key!r} is in the history range but is not a history entry; delete it", revision=0
             )
-        # Edits made outside coord get their own entry before this one.
-        return last + (1 if seen.recorded_texts == seen.texts else 2)
+        return last
 
     def _find_own_entry(self, later: Sequence[KeyValue]) -> AppliedChange | None:
         """Return the change applied by an earlier request whose response was lost, or None if none succeeded.
@@ -306,7 +326,7 @@ class Update:
                 assert entry is not None  # this update wrote it
                 made = [each for _, each in self._attempts if each.after == entry.texts]
                 return replace(made[0], revision=item.mod_revision)
-        if self._attempts and later and self._keys.entry_number(later[0].key) > self._attempts[0][0]:
+        if later and any(tried < self._keys.entry_number(later[0].key) for tried, _ in self._attempts):
             raise OutcomeUnknown("the history is too short to determine whether the change was applied")
         return None
 

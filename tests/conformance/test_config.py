@@ -208,3 +208,19 @@ def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: byt
 
     asyncio.run(main())
     assert ended == [True]
+
+
+def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Client, caplog) -> None:
+    config = client.config("/app/")
+    first = config.update({"a": "x" * 410_000})
+    config.update({"b": "x" * 410_000})
+    client.put("/app/level", "1")
+    good = config.update({"name": "good"})
+    client.put("/app/level", "2")
+    config.rollback(good.revision)
+    assert [entry.changed for entry in config.history()] == [first.fields, ("b",), ("name",), ("level",)]
+    assert config.history()[-1].texts["level"] == "1"
+    client.put("/app/c", "x" * 820_000)
+    with pytest.raises(coord.errors.RequestTooLarge, match=r"'/app/' \(5 fields, 1,602 KiB\)"):
+        config.update({"name": "other"})
+    assert caplog.text.count("an edit made outside coord") == 2

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from coord._client import calls
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import (
@@ -16,6 +17,7 @@ from coord.errors import (
     ConfigInvalid,
     OutcomeUnknown,
     RequestRefused,
+    RequestTooLarge,
     RevisionNotFound,
     Unavailable,
     UsageError,
@@ -28,6 +30,7 @@ from coord.recipes.config.history import ChangeMetadata, HistoryEntry, parse_ent
 from coord.recipes.config.state import ConfigChange
 from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import Sandbox
 from tests.support.direct_backend import Sandbox as Server
 
@@ -417,3 +420,18 @@ def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
     tool.rollback(seen.revision)
     assert tool.stored().texts == seen.texts == {"workers": "4", "level": "info"}
     assert [entry.author for entry in tool.history()] == ["console"] * 3
+
+
+def test_a_lost_response_is_resolved_without_the_entry_for_an_outside_edit(server: Server, client: Client) -> None:
+    server.server.txn(Txn(then=(Put(b"/app/name", b"x" * 6000),)))
+    lose_responses(client, True)
+    commit = client._commit
+
+    async def limited(request: Txn, *, deadline: float | None) -> Any:
+        if calls.txn(request).request.ByteSize() > 10_000:
+            raise RequestTooLarge("request is too large")
+        return await commit(request, deadline=deadline)
+
+    client._commit = limited  # type: ignore[method-assign]  # stands in for the server's limit
+    change = config(client).update({"level": 5})
+    assert [(entry.revision, entry.changed) for entry in config(client).history()] == [(change.revision, change.fields)]
