@@ -33,6 +33,10 @@ T = TypeVar("T")
 CLEANUP_SECONDS: Final = 1.0
 """How long a caller spends on its own cleanup before the keeper takes over."""
 
+BURST_SECONDS: Final = 0.002
+"""How long the reader of a watch may work through buffered revisions before other tasks run. If it yielded after each
+one, it would fall behind whenever revisions arrive faster than a busy event loop iterates."""
+
 
 class Hub(Protocol):
     """The watches of a client, which share one stream."""
@@ -108,6 +112,9 @@ class BackendBase(Backend):
             LeaseLost: If `session` was lost.
             ClosedError: If the client was closed.
         """
+
+    async def _yield(self) -> None:
+        """Let the other tasks of the event loop run, if there is one."""
 
     # --- the backend
 
@@ -309,6 +316,7 @@ class Watching:
         hub = self._hub = backend._hub
         self._inbox = Inbox()
         self._tokens: list[int] = []
+        self._yield_at = 0.0
         # Register first, so that garbage collection cancels earlier watchers if this loop is interrupted.
         self._finalizer = weakref.finalize(self, hub.drop, self._tokens)
         for spec in specs:
@@ -316,6 +324,9 @@ class Watching:
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
+        if self._inbox.has_batch and self._backend.now() >= self._yield_at:
+            await self._backend._yield()
+            self._yield_at = self._backend.now() + BURST_SECONDS
         # _wait returns as soon as it has dequeued a batch, so a cancellation cannot lose one.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:

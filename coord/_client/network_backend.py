@@ -260,3 +260,6 @@ class AsyncBackend(_NetworkBackend):
 
     async def _sleep(self, mailbox: AsyncMailbox, seconds: float | None) -> None:
         await mailbox.wait(seconds)
+
+    async def _yield(self) -> None:
+        await asyncio.sleep(0)

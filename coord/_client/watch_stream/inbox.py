@@ -44,6 +44,11 @@ class Inbox:
 
     # Called by the reader:
 
+    @property
+    def has_batch(self) -> bool:
+        """Whether `take` would return a batch."""
+        return bool(self._batches)
+
     def take(self) -> tuple[int, WatchBatch] | None:
         """Pop the next batch and return it with its watcher's token, or None if there is none yet.
 
