@@ -21,6 +21,9 @@ DEFAULT_QUOTA: Final = 2 * 1024**3  # assumed for etcd before 3.6, which does no
 QUOTA_WARNING: Final = 0.8
 CERTIFICATE_WARNING_DAYS: Final = 30
 
+MANY_REVISIONS_ON_ETCD: Final = 100_000
+MANY_REVISIONS: Final = 2_000_000  # the bundled server keeps a million by default
+
 DEFECTS: Final = (
     ({(3, 5): 3}, "can corrupt data after a crash"),
     ({(3, 4): 38, (3, 5): 23, (3, 6): 5}, "can confirm the renewal of a revoked lease, so a lock may have two holders"),
@@ -55,6 +58,15 @@ def check_status(status: ServerStatus) -> Iterator[Finding]:
         message = f"the database uses {status.db_size / quota:.0%} of its {assumed}quota of {quota / 2**20:.0f} MiB"
         advice = "Compact and defragment it, or raise --quota-backend-bytes. Writes fail when the quota is reached."
         yield Finding("warning", "quota", "endpoint", status.endpoint, message, advice)
+
+
+def check_uncompacted(statuses: Sequence[ServerStatus]) -> Iterator[Finding]:
+    """Check the number of revisions in a cluster that was never compacted."""
+    for status in statuses[:1]:
+        if status.header.revision >= (MANY_REVISIONS if status.coord_version else MANY_REVISIONS_ON_ETCD):
+            message = f"the store has {status.header.revision:,} revisions and was never compacted"
+            advice = "Set --auto-compaction-retention. Old revisions fill the quota, and slow down queues on etcd."
+            yield Finding("warning", "compaction", "cluster", "", message, advice)
 
 
 def check_members(members: Sequence[ClusterMember], statuses: Sequence[ServerStatus]) -> Iterator[Finding]:

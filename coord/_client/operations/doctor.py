@@ -17,6 +17,7 @@ from coord._client.operations.cluster_checks import (
     check_hashes,
     check_members,
     check_status,
+    check_uncompacted,
     check_unused_certificates,
 )
 from coord._client.operations.findings import Finding
@@ -91,6 +92,7 @@ class AsyncDoctor:
                 await self._check_authentication()
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(await self._caller.run(calls.alarms(), self._timeout))
+                await self._check_compaction()
                 if hashes:
                     await self._check_hashes()
                 await self._check_recipes(graph)
@@ -172,6 +174,12 @@ class AsyncDoctor:
             advice = "Check the network to and between the members, and their CPU and disk load."
             self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
         return True
+
+    async def _check_compaction(self) -> None:
+        deadline = client_deadline(self._client, self._timeout)
+        with suppress(Compacted):
+            await run_async(self._client._backend.range(Get(b"coord/", revision=1), deadline=deadline))
+            self._findings += check_uncompacted(self._statuses)
 
     async def _check_hashes(self) -> None:
         """Compare the data of the voting members at a revision that all of them have."""

@@ -41,6 +41,18 @@ def test_a_full_database(fresh_server) -> None:
             until(lambda: ("warning", "quota") in found(client), "the quota is reported")
 
 
+def test_many_revisions_without_a_compaction(fresh_server, monkeypatch) -> None:
+    with coord.connect(fresh_server().endpoint) as client:
+        limit = "MANY_REVISIONS" if client.status().coord_version else "MANY_REVISIONS_ON_ETCD"
+        monkeypatch.setattr(f"coord._client.operations.cluster_checks.{limit}", 5)
+        assert ("warning", "compaction") not in found(client)
+        for _ in range(5):
+            client.put("k", "v")
+        assert ("warning", "compaction") in found(client)
+        client.compact(2)
+        assert not {check for _, check in found(client)} - {"version"}
+
+
 def test_locks_are_found_among_thousands_of_leases(monkeypatch) -> None:
     monkeypatch.setattr("coord._client._blocking.operations.inventory.MAX_SCANNED_KEYS", 0)
     monkeypatch.setattr("coord._client._blocking.operations.inventory.LEASE_SEARCH_SECONDS", float("inf"))

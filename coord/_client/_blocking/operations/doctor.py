@@ -18,6 +18,7 @@ from coord._client.operations.cluster_checks import (
     check_hashes,
     check_members,
     check_status,
+    check_uncompacted,
     check_unused_certificates,
 )
 from coord._client.operations.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS, _has_responded
@@ -73,6 +74,7 @@ class Doctor:
                 self._check_authentication()
                 with suppress(PermissionDenied):
                     self._findings += check_alarms(self._caller.run(calls.alarms(), self._timeout))
+                self._check_compaction()
                 if hashes:
                     self._check_hashes()
                 self._check_recipes(graph)
@@ -154,6 +156,12 @@ class Doctor:
             advice = "Check the network to and between the members, and their CPU and disk load."
             self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
         return True
+
+    def _check_compaction(self) -> None:
+        deadline = client_deadline(self._client, self._timeout)
+        with suppress(Compacted):
+            run_blocking(self._client._backend.range(Get(b"coord/", revision=1), deadline=deadline))
+            self._findings += check_uncompacted(self._statuses)
 
     def _check_hashes(self) -> None:
         """Compare the data of the voting members at a revision that all of them have."""
