@@ -337,7 +337,7 @@ def adopt(
 async def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
+    This scans all of your own keys with that prefix, so pass one if there are many. It skips the jobs of queues.
 
     Provisional: it may change in a minor release.
 

@@ -10,10 +10,13 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from itertools import zip_longest
+from typing import Any, TypeVar
 
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
+
+T = TypeVar("T")
 
 MAX_CELL = 120
 
@@ -55,21 +58,31 @@ def raw(data: bytes) -> None:
 
 def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
     """Print a table. Lines are never wrapped or truncated, so that tools like grep work on them."""
+    from rich.cells import cell_len
     from rich.console import Console
-    from rich.table import Table
 
-    grid = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
-    for column in columns:
-        grid.add_column(column, no_wrap=True)
-    for row in rows:
-        grid.add_row(*map(printable, row))
-    console = Console(highlight=False, markup=False, emoji=False)
-    needed = console.measure(grid, options=console.options.update(max_width=10_000)).maximum
-    console.width = max(console.width, needed)
-    with console.capture() as shown:
-        console.print(grid, soft_wrap=True)
-    for text in shown.get().splitlines():
-        verbatim(text.rstrip())  # rich pads the last column
+    # rich's own tables take half a millisecond for each row.
+    grid = [list(columns), *([printable(cell) for cell in row] for row in rows)]
+    widths = [max(map(cell_len, column)) for column in zip_longest(*grid, fillvalue="")]
+    heading, *lines = (
+        "  ".join(cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=False)).rstrip()
+        for row in grid
+    )
+    console = Console()
+    with console.capture() as bold:
+        console.out(heading, style="bold", highlight=False, end="")
+    for text in (bold.get(), *lines):
+        verbatim(text)
+
+
+def progress(items: Iterable[T], label: str, total: int) -> Iterable[T]:
+    """Iterate over `items` with a progress bar on standard error, if that is a terminal."""
+    if not sys.stderr.isatty():
+        return items
+    from rich.console import Console
+    from rich.progress import track
+
+    return track(items, label, total, console=Console(stderr=True), transient=True)
 
 
 def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:

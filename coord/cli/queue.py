@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -13,10 +14,11 @@ from coord._core.keys import as_text
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Group, confirm, read_stdin, yes_option
+from coord.recipes._blocking.queue.admin import revive_all
 from coord.recipes.queue.storage import DEFAULT_PRIORITY
 
 if TYPE_CHECKING:
-    from coord import Queue
+    from coord import Client, Queue
     from coord.types import JobInfo
 
 app = Group(help="Add, inspect and retry the jobs of a queue.")
@@ -62,7 +64,7 @@ def put(options: Options, /, name: str, item: str | None, is_json: bool, **place
 @click.pass_obj
 def active(options: Options, name: str) -> None:
     """List the jobs in progress."""
-    rows = [_row(job) | {"lease": f"{job.lease:x}"} for job in _queue(options, name).in_progress()]
+    rows = [_row(job) | {"lease": f"{job.lease:x}"} for job in _queue(options.connect(), name).in_progress()]
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "lease", "value"))
 
 
@@ -71,7 +73,9 @@ def active(options: Options, name: str) -> None:
 @click.pass_obj
 def dead(options: Options, name: str) -> None:
     """List the dead jobs and why they failed."""
-    rows = [_row(job) for job in _queue(options, name).dead()]
+    queue = _queue(options.connect(), name)
+    jobs = output.progress(_dead_jobs(queue), "Reading", queue.depth().dead)
+    rows = [_row(job) for job in sorted(jobs, key=lambda job: (job.priority, job.put_at))]
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "reason", "value"))
 
 
@@ -81,7 +85,7 @@ def dead(options: Options, name: str) -> None:
 @click.pass_obj
 def show(options: Options, name: str, job_id: str) -> None:
     """Show a job with its whole payload and its last failures. Exit status 1 if there is no such job."""
-    job = _queue(options, name).job(job_id)
+    job = _queue(options.connect(), name).job(job_id)
     if job is None:
         output.problem(f"coord queue: no such job: {job_id}; it may have been acknowledged or deleted")
         sys.exit(1)
@@ -108,8 +112,12 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
     """Requeue dead jobs. Exit status 1 if an id is not a dead job, or another job has its unique key."""
     if bool(ids) == everything:
         raise click.UsageError("give either job ids or --all")
-    queue = _queue(options, name)
-    results = {job_id: queue.revive(job_id) for job_id in ids or [job.id for job in queue.dead()]}
+    client = options.connect()
+    queue = _queue(client, name)
+    if everything:
+        results = dict(output.progress(revive_all(client, name), "Retrying", queue.depth().dead))
+    else:
+        results = {job_id: queue.revive(job_id) for job_id in ids}
     _count(options, "retried", sum(results.values()))
     if missing := [job_id for job_id, revived in results.items() if not revived]:
         output.problem(f"coord queue: no such dead job, or its unique key is in use: {', '.join(missing)}")
@@ -122,7 +130,7 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
 @click.pass_obj
 def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
     """Delete waiting, delayed or dead jobs. Exit status 1 if one of them is running or does not exist."""
-    queue = _queue(options, name)
+    queue = _queue(options.connect(), name)
     kept = [job_id for job_id in ids if not queue.discard(job_id)]
     _count(options, "discarded", len(ids) - len(kept))
     if kept:
@@ -137,7 +145,7 @@ def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
 @click.pass_obj
 def purge(options: Options, name: str, dead_jobs: bool, yes: bool) -> None:
     """Delete all ready and delayed jobs."""
-    queue = _queue(options, name)
+    queue = _queue(options.connect(), name)
     depth = queue.depth()
     jobs = f"{depth.dead} dead" if dead_jobs else f"{depth.queued} queued"
     confirm(f"Delete {jobs} jobs from {name}?", yes=yes)
@@ -149,7 +157,7 @@ def purge(options: Options, name: str, dead_jobs: bool, yes: bool) -> None:
 @click.pass_obj
 def pause(options: Options, name: str) -> None:
     """Stop delivering jobs."""
-    _queue(options, name).pause()
+    _queue(options.connect(), name).pause()
 
 
 @app.command(example="coord queue resume mail")
@@ -157,15 +165,23 @@ def pause(options: Options, name: str) -> None:
 @click.pass_obj
 def resume(options: Options, name: str) -> None:
     """Resume delivering jobs."""
-    _queue(options, name).resume()
+    _queue(options.connect(), name).resume()
 
 
-def _queue(options: Options, name: str) -> Queue:
-    client = options.connect()
+def _queue(client: Client, name: str) -> Queue:
     if name not in client.inventory(locks=False).queues:
         output.problem(f"coord queue: no queue is named {name!r}; see coord queue list")
         sys.exit(1)
     return client.queue(name)
+
+
+def _dead_jobs(queue: Queue) -> Iterator[JobInfo]:
+    cursor = None
+    while True:
+        page = queue.dead_page(after=cursor)
+        yield from page.jobs
+        if (cursor := page.cursor) is None:
+            return
 
 
 def _row(job: JobInfo) -> dict[str, Any]:

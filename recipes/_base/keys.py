@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from coord._core.keys import prefix_end
 from coord._core.model import KeyValue
+from coord._core.ops import span
 from coord._core.process_key import PROCESSES
 from coord.errors import UsageError
 from coord.recipes._base.names import check_stable, check_text
@@ -42,6 +43,14 @@ def own_range(recipe: bytes, name: bytes) -> bytes:
 def all_of(prefix: bytes) -> tuple[bytes, bytes]:
     """Return the start and end of the key range with this prefix."""
     return prefix, prefix_end(prefix)
+
+
+def unreserved_ranges(prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
+    """Return the ranges of the keys with this prefix that are not below `ROOT`."""
+    if prefix.startswith(ROOT):
+        return []
+    start, end = span(prefix, prefix=True)
+    return [(start, ROOT), (prefix_end(ROOT), end)] if ROOT.startswith(prefix) else [(start, end)]
 
 
 def quoted(what: str, name: object) -> bytes:

@@ -20,16 +20,17 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, KeyValue
-from coord._core.ops import span
 from coord.errors import Compacted
 from coord.ops import Get
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.keys import (
     RWLOCKS,
     SEMAPHORES,
+    all_of,
     is_reserved,
     looks_like_contender,
     own_range,
+    unreserved_ranges,
     wait_queue_of,
 )
 from coord.recipes._base.retry import read_keys
@@ -201,7 +202,7 @@ async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | No
         CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
     """
     name = to_bytes(prefix)
-    ranges = [span(own_range(recipe, name) if recipe else name, prefix=True) for recipe in _KINDS]
+    ranges = [*unreserved_ranges(name), *(all_of(own_range(recipe, name)) for recipe in (RWLOCKS, SEMAPHORES))]
     while True:
         revision, keys = 0, []
         with suppress(Compacted):  # the revision was compacted during the read
@@ -264,7 +265,7 @@ def _lock(name: bytes, kind: str, items: Sequence[KeyValue]) -> LockState:
 async def async_lock_graph(client: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    This scans every key with that prefix, so pass a prefix if the store contains a lot of other data.
+    This scans all of your own keys with that prefix, so pass one if there are many. It skips the jobs of queues.
 
     Provisional: it may change in a minor release.
 

@@ -2,31 +2,74 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Final
 
-from coord._core.model import KeyValue, TxnResult
+from coord._core.coroutines import run_async
+from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord.errors import OutcomeUnknown
 from coord.ops import Delete, Get, Put, Txn, missing, unchanged
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.history.actions import record_action
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes.queue.listing import BATCH, locate_job, read_contents
-from coord.recipes.queue.requeue import Requeuer
-from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_entry, parse_stored
+from coord.recipes.queue.batch import MAX_BATCH, Batcher
+from coord.recipes.queue.listing import locate_job, read_contents, read_dead_keys
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_stored
+
+BATCH: Final = 32  # etcd allows 128 operations in a transaction, including nested ones
 
 
-async def revive_job(requeuer: Requeuer, job: str, retrier: Retrier) -> bool:
+async def revive_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
     """Requeue a dead job. Return False if there is no such job, or another one holds its unique key."""
-    keys = requeuer.keys
-    item = (await retrier.read(Get(keys.dead + job.encode()))).first
-    if item is None or (parsed := parse_entry(item.value)) is None:
-        return False
-    entry = parsed[0]._replace(attempts=0, interruptions=0, losses=0)
-    compares, then = [unchanged(item.key, item)], [Delete(item.key), *requeuer.return_ops(entry)]
+    items = (await retrier.read(Get(keys.dead + job.encode()))).items
+    return any((await revive_batch(keys, items, retrier)).values())
+
+
+async def async_revive_all(client: RecipeClient, name: str) -> AsyncIterator[tuple[str, bool]]:
+    """Requeue the jobs that are dead now, in queue order. Yield each ID, and whether the job was revived.
+
+    The client's timeout applies to each request.
+    """
+
+    def retrier() -> Retrier:
+        return Retrier(client._backend, client_deadline(client, DEFAULT))
+
+    keys, recorded = QueueKeys(name), False
+    items = await run_async(read_dead_keys(keys, retrier))
+    for start in range(0, len(items), MAX_BATCH):
+        results = await run_async(revive_batch(keys, items[start : start + MAX_BATCH], retrier()))
+        if not recorded and any(results.values()):  # not at the end, because the caller may be interrupted
+            await run_async(record_action(client._backend, "queue", name, "retry-all"))
+            recorded = True
+        for job, revived in results.items():
+            yield job, revived
+
+
+async def revive_batch(keys: QueueKeys, items: Sequence[KeyValue], retrier: Retrier) -> dict[str, bool]:
+    """Requeue dead jobs unless their keys `items` have changed. Return whether each was revived, by ID."""
+
+    async def send(request: Txn) -> TxnResult:
+        return (await retrier.resolve(request, in_doubt=retrier.in_doubt))[0]
+
+    jobs = [(item, entry) for item in items if (entry := parse_stored(keys, item))]
+    revived = {entry.job: False for _, entry in jobs}
+    # Only the first job with a unique key can have it, and a request must not write a key twice.
+    first = {entry.unique: entry for _, entry in reversed(jobs)}
+    jobs = [(item, entry) for item, entry in jobs if not entry.unique or first[entry.unique] is entry]
+    results = await Batcher(Put(keys.returned)).commit([_revival(keys, *job) for job in jobs], send)
+    for (item, entry), result in zip(jobs, results, strict=True):
+        revived[entry.job] = result.succeeded or (retrier.in_doubt and result.range(0).first != item)
+    return revived
+
+
+def _revival(keys: QueueKeys, item: KeyValue, entry: QueueEntry) -> Txn:
+    compares = [unchanged(item.key, item)]
+    puts = [keys.put_ready(entry._replace(attempts=0, interruptions=0, losses=0))]
     if entry.unique:
         compares.append(missing(keys.unique_key(entry)))
-        then.append(Put(keys.unique_key(entry), job.encode()))
-    result, repeated = await retrier.resolve(Txn(tuple(compares), tuple(then), (Get(item.key),)))
-    return result.succeeded or (repeated and result.range(0).first != item)
+        puts.append(Put(keys.unique_key(entry), entry.job.encode()))
+    return Txn(tuple(compares), (Delete(item.key), *puts, Put(keys.returned)), (Get(item.key),))
 
 
 async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from coord._core.model import KeyValue, TxnResult
 from coord.ops import Get, Txn
 from coord.recipes._base.keys import all_of
-from coord.recipes._base.retry import Retrier, read_keys
+from coord.recipes._base.retry import READ_BATCH, Retrier, read_keys
 from coord.recipes.queue.failure import JobFailure, parse_failure
 from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_content, parse_stored
 
-BATCH: Final = 32  # etcd allows 128 operations in a transaction, including nested ones
 SEARCH_BATCH: Final = 2000
 
 
@@ -73,7 +72,7 @@ class JobPage:
 
 
 async def list_page(keys: QueueKeys, prefix: bytes, limit: int, after: str | None, retrier: Retrier) -> JobPage:
-    """Return up to `limit` ready or delayed jobs whose keys follow the cursor `after`."""
+    """Return up to `limit` ready, delayed or dead jobs whose keys follow the cursor `after`."""
     start, end = all_of(prefix)
     found = await retrier.read(Get(start if after is None else prefix + after.encode() + b"\0", end, limit=limit))
     items = _in_queue_order(keys, found.items) if prefix == keys.ready else found.items
@@ -83,8 +82,19 @@ async def list_page(keys: QueueKeys, prefix: bytes, limit: int, after: str | Non
 
 async def list_dead(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
     """Return the dead jobs in queue order."""
-    items = (await retrier.read(Get(*all_of(keys.dead)))).items
-    return await _describe(keys, _in_queue_order(keys, items), {}, retrier)
+    return await _describe(keys, await read_dead_keys(keys, lambda: retrier), {}, retrier)
+
+
+async def read_dead_keys(keys: QueueKeys, retrier_for_page: Callable[[], Retrier]) -> list[KeyValue]:
+    """Return the keys that mark jobs as dead, in queue order."""
+    start, end = all_of(keys.dead)
+    items: list[KeyValue] = []
+    while True:
+        found = await retrier_for_page().read(Get(start, end, limit=SEARCH_BATCH))
+        items += found.items
+        if not found.more:
+            return _in_queue_order(keys, items)
+        start = items[-1].key + b"\0"
 
 
 async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
@@ -175,8 +185,8 @@ async def read_contents(keys: QueueKeys, entries: Sequence[QueueEntry], retrier:
 
 async def _read_failures(keys: QueueKeys, jobs: Sequence[str], retrier: Retrier) -> dict[str, tuple[JobFailure, ...]]:
     failures = {}
-    for start in range(0, len(jobs), BATCH):
-        batch = jobs[start : start + BATCH]
+    for start in range(0, len(jobs), READ_BATCH):
+        batch = jobs[start : start + READ_BATCH]
         found = await retrier.txn(Txn(then=tuple(Get(*all_of(keys.failures_of(job))) for job in batch)))
         for position, job in enumerate(batch):
             items = sorted(found.range(position).items, key=lambda item: item.mod_revision)

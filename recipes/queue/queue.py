@@ -349,10 +349,20 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
     async def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that have exhausted their attempts, in queue order.
 
+        `timeout` covers reading all of them. If there may be thousands, use `dead_page`.
+
         Raises:
             CallTimeout: If the server is unreachable.
         """
         return await run_async(list_dead(self._keys, self._retrier(timeout)))
+
+    async def dead_page(self, *, limit: int = 100, after: str | None = None, timeout: Timeout = DEFAULT) -> JobPage:
+        """Like `waiting`, for the dead jobs, ordered by ID.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return await self._page(self._keys.dead, limit, after, timeout)
 
     async def revive(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
         """Requeue a dead job and reset its attempt count.
@@ -363,7 +373,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if revived := await run_async(revive_job(self._requeuer, job_id, self._retrier(timeout))):
+        if revived := await run_async(revive_job(self._keys, job_id, self._retrier(timeout))):
             await self._record("retry", job_id)
         return revived
 

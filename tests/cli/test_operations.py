@@ -17,10 +17,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import coord
+from coord._client.network_backend import BlockingBackend
 from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
 from tests.cli.test_main import run
 from tests.recipes.config.test_round_trip import JSON, MAPS
+from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE, until
 
 
@@ -101,6 +103,40 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     assert cli("queue", "purge", "mail")[0] == 1
     assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
     assert cli("queue", "purge", "mail", "--yes")[:2] == (0, "deleted 1\n")
+
+
+def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch):
+    store_jobs(client, "mail", 500, "dead")
+    send, deadlines = BlockingBackend._send, []
+
+    async def counted_send(backend, call, deadline):
+        deadlines.append(deadline)
+        return await send(backend, call, deadline)
+
+    monkeypatch.setattr(BlockingBackend, "_send", counted_send)
+    monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)  # requests get the deadline of their call
+    monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 200)
+    code, out, err = cli("queue", "dead", "mail")
+    assert (code, out.count("mailbox full"), err) == (0, 500, "")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    code, out, err = cli("queue", "retry", "mail", "--all")
+    assert (code, out, "Retrying" in err) == (0, "retried 500\n", True)
+    assert len(deadlines) < 60
+    assert max(map(deadlines.count, deadlines)) < 8, "one timeout covers only a few requests"
+    assert client.queue("mail").depth().ready == 500
+    assert len(client.range("coord/actions/", prefix=True).items) == 1
+
+
+def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
+    mail, ids = client.queue("mail", max_attempts=1), []
+    for key in ("a", "a", "b", None):
+        ids.append(mail.put("item", unique_key=key))
+        with pytest.raises(ValueError, match="boom"), mail.take():
+            raise ValueError("boom")
+    code, out, err = cli("queue", "retry", "mail", "--all")
+    assert (code, out, err.split()[-1]) == (1, "retried 3\n", ids[1])
+    assert [job.id for job in mail.dead()] == [ids[1]]
 
 
 def test_jobs(cli, client):

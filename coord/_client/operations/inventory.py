@@ -13,11 +13,11 @@ from coord._core import clock
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
-from coord._core.keys import EVERYTHING, prefix_end
+from coord._core.keys import prefix_end
 from coord.errors import PermissionDenied
 from coord.ops import Get, Txn
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.keys import ROOT, RWLOCKS, SEMAPHORES
+from coord.recipes._base.keys import ROOT, RWLOCKS, SEMAPHORES, unreserved_ranges
 from coord.recipes.locks.graph import LockGraph, LockState, graph_of_keys, list_keys
 
 MAX_SCANNED_KEYS: Final = 10_000
@@ -42,7 +42,7 @@ class Inventory:
     """The objects in a store. Names are sorted.
 
     Attributes:
-        revision: The revision at which the inventory was read.
+        revision: The revision at which locks and elections were read. The other names may be slightly newer.
         locks: Locks, read/write locks and semaphores that have a holder.
         elections: Elections that have a candidate. Elections are stored like locks, so one whose leader has an empty
             value is listed as a lock, and a lock in which another library stores a value is listed here.
@@ -73,14 +73,12 @@ class Inventory:
 async def async_read_inventory(
     caller: AsyncCaller, backend: Backend, timeout: Timeout, *, find_locks: bool
 ) -> Inventory:
-    """Read the inventory at a single revision."""
+    """Read the inventory."""
     revision = (await run_async(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = await async_lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
     deadline = call_deadline(backend, timeout)
     graph = await run_async(graph_of_keys(backend, keys, revision, deadline))
-    names = {
-        kind: await run_async(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()
-    }
+    names = {kind: await run_async(list_names(backend, prefix, deadline)) for kind, prefix in PREFIXES.items()}
     elections = [each for each in graph.locks if each.is_election]
     locks = [each for each in graph.locks if not each.is_election]
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
@@ -95,7 +93,7 @@ async def async_lock_keys(
     caller: AsyncCaller, backend: Backend, revision: int, timeout: Timeout
 ) -> tuple[list[bytes], bool]:
     """Return keys that may belong to locks or elections, and whether the list is complete."""
-    ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
+    ranges = unreserved_ranges()
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
     counts = await run_async(backend.txn(request, deadline=call_deadline(backend, timeout)))
     keys: list[bytes] = []
@@ -122,12 +120,13 @@ async def async_leased_keys(caller: AsyncCaller, timeout: Timeout) -> tuple[list
     return keys, True
 
 
-async def list_names(backend: Backend, prefix: bytes, revision: int, deadline: float | None) -> tuple[str, ...]:
+async def list_names(backend: Backend, prefix: bytes, deadline: float | None) -> tuple[str, ...]:
     """Return the names in the keys ``<prefix><name>/...``, reading at most one page for each name."""
     names: set[str] = set()
     start, more = prefix, True
     while more:
-        request = Get(start, prefix_end(prefix), limit=PAGE, revision=revision, keys_only=True)
+        # At any but the latest revision, the server would have to visit every waiting and finished job.
+        request = Get(start, prefix_end(prefix), limit=PAGE, keys_only=True)
         page = await backend.range(request, deadline=deadline)
         for item in page.items:
             name, slash, _ = item.key.removeprefix(prefix).partition(b"/")

@@ -6,10 +6,10 @@ import re
 from typing import Final
 
 from coord._core.backend import Backend
-from coord._core.keys import EVERYTHING, as_text, prefix_end
+from coord._core.keys import as_text, prefix_end
 from coord.errors import PermissionDenied
 from coord.ops import Get
-from coord.recipes._base.keys import ROOT
+from coord.recipes._base.keys import ROOT, unreserved_ranges
 
 PAGE: Final = 1000
 
@@ -25,7 +25,7 @@ async def find_namespaces(backend: Backend, limit: int, deadline: float | None) 
     """Return the namespaces among up to `limit` keys, relative to the client's own, and whether that was all keys."""
     found: set[bytes] = set()
     complete = True
-    for start, end in ((EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)):
+    for start, end in unreserved_ranges():
         position, more = start, True
         while more and limit > 0:
             try:

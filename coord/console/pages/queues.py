@@ -13,7 +13,7 @@ from coord.console.formatting import plural
 from coord.console.masking import clip
 from coord.console.page import Action, PageRequest, Prompt
 from coord.errors import UsageError
-from coord.types import JobInfo, QueueDepth
+from coord.types import JobInfo, JobPage, QueueDepth
 
 T = TypeVar("T")
 
@@ -52,20 +52,24 @@ async def queue(page: PageRequest) -> dict[str, Any]:
     """Show the depth of one queue, and its jobs in each state."""
     name, cache = page.text("name"), page.account.cache
     found, version = page.client.queue(name), page.account.feed.version(b"queues")
-    ready_after, delayed_after = (page.raw(each).decode(errors="replace") or None for each in ("waiting", "delayed"))
+
+    async def listed(state: str, read: Callable[..., Awaitable[JobPage]]) -> JobPage | None:
+        after = page.raw(state).decode(errors="replace") or None
+        return await cache.get((state, name, after), lambda: read(limit=20, after=after), version)
+
     (depth, paused, depths), active, dead, waiting, delayed = await asyncio.gather(
         _state(page, name),
         cache.get(("active", name), found.in_progress, version),
-        cache.get(("dead", name), lambda: found.dead(timeout=60), version),
-        cache.get(("waiting", name, ready_after), lambda: found.waiting(limit=20, after=ready_after), version),
-        cache.get(("delayed", name, delayed_after), lambda: found.delayed(limit=20, after=delayed_after), version),
+        listed("dead", found.dead_page),
+        listed("waiting", found.waiting),
+        listed("delayed", found.delayed),
     )
     return {
         "depth": depth,
         "paused": paused,
         "depths": depths,
         "active": None if active is None else page.paginate(active, "active", 20),
-        "dead": None if dead is None else page.paginate(dead[::-1], "dead", 20),
+        "dead": dead,
         "processes": await page.account.processes(),
         "waiting": waiting,
         "delayed": delayed,

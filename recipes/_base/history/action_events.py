@@ -17,6 +17,7 @@ _PREDICATES: Final = {
     "purge": "purged {name}",
     "purge-dead": "purged the dead letters of {name}",
     "retry": "retried job {target} of {name}",
+    "retry-all": "retried the dead jobs of {name}",
     "discard": "discarded job {target} of {name}",
     "undrain": "removed the drain of {target} of {name}",
     "revoke": "revoked lease {name}",

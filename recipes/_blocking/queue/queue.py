@@ -345,10 +345,20 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
         """Return the jobs that have exhausted their attempts, in queue order.
 
+        `timeout` covers reading all of them. If there may be thousands, use `dead_page`.
+
         Raises:
             CallTimeout: If the server is unreachable.
         """
         return run_blocking(list_dead(self._keys, self._retrier(timeout)))
+
+    def dead_page(self, *, limit: int = 100, after: str | None = None, timeout: Timeout = DEFAULT) -> JobPage:
+        """Like `waiting`, for the dead jobs, ordered by ID.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return self._page(self._keys.dead, limit, after, timeout)
 
     def revive(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
         """Requeue a dead job and reset its attempt count.
@@ -359,7 +369,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if revived := run_blocking(revive_job(self._requeuer, job_id, self._retrier(timeout))):
+        if revived := run_blocking(revive_job(self._keys, job_id, self._retrier(timeout))):
             self._record("retry", job_id)
         return revived
 

@@ -18,21 +18,21 @@ from coord._core import clock
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
-from coord._core.keys import EVERYTHING, prefix_end
+from coord._core.keys import prefix_end
 from coord.errors import PermissionDenied
 from coord.ops import Get, Txn
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.keys import ROOT
+from coord.recipes._base.keys import ROOT, unreserved_ranges
 from coord.recipes.locks.graph import graph_of_keys, list_keys
 
 
 def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_locks: bool) -> Inventory:
-    """Read the inventory at a single revision."""
+    """Read the inventory."""
     revision = (run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
     keys, complete = lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
     deadline = call_deadline(backend, timeout)
     graph = run_blocking(graph_of_keys(backend, keys, revision, deadline))
-    names = {kind: run_blocking(list_names(backend, prefix, revision, deadline)) for kind, prefix in PREFIXES.items()}
+    names = {kind: run_blocking(list_names(backend, prefix, deadline)) for kind, prefix in PREFIXES.items()}
     elections = [each for each in graph.locks if each.is_election]
     locks = [each for each in graph.locks if not each.is_election]
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
@@ -45,7 +45,7 @@ def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_l
 
 def lock_keys(caller: Caller, backend: Backend, revision: int, timeout: Timeout) -> tuple[list[bytes], bool]:
     """Return keys that may belong to locks or elections, and whether the list is complete."""
-    ranges = [(EVERYTHING, ROOT), (prefix_end(ROOT), EVERYTHING)]
+    ranges = unreserved_ranges()
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
     counts = run_blocking(backend.txn(request, deadline=call_deadline(backend, timeout)))
     keys: list[bytes] = []

@@ -1,0 +1,69 @@
+"""Bursts and backlogs must not slow down what is unrelated to them. These tests count work instead of timing it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass
+from operator import methodcaller
+
+import pytest
+
+import coord
+from coord._client.network_backend import BlockingBackend
+from coord.server.state import ranges
+from tests.support.stored_jobs import store_jobs
+from tests.support.waiting import PATIENCE
+
+
+def test_a_view_applies_every_revision_of_a_burst_and_lets_other_tasks_run(monkeypatch) -> None:
+    monkeypatch.setattr("coord._client.backend.BURST_SECONDS", 0)
+    applied: dict[int, int] = {}  # the iteration of the event loop in which each level was applied
+    iteration = 0
+
+    @dataclass(frozen=True)
+    class Settings:
+        level: int = 0
+
+        def __post_init__(self) -> None:
+            applied.setdefault(self.level, iteration)
+
+    async def main() -> None:
+        nonlocal iteration
+        async with (
+            asyncio.timeout(PATIENCE),
+            coord.aio.connect("memory://") as client,
+            client.config("app/", Settings, report=False),
+        ):
+            burst = asyncio.gather(*(client.put("app/level", str(level)) for level in range(1, 50)))
+            while len(applied) < 50:
+                iteration += 1
+                await asyncio.sleep(0)
+            await burst
+
+    asyncio.run(main())
+    assert max(Counter(applied.values()).values()) == 1
+
+
+@pytest.mark.parametrize("state", ["ready", "dead", "finished"])
+def test_inspection_does_not_pay_for_jobs(state: str, monkeypatch) -> None:
+    scan, read, work = ranges.scan, BlockingBackend.range, []
+
+    def counted_scan(*arguments):
+        for units, found in scan(*arguments):
+            work.append(units)
+            yield units, found
+
+    async def read_after_a_write(backend, request, *, deadline):
+        client.put("elsewhere", "")
+        return await read(backend, request, deadline=deadline)
+
+    with coord.connect("memory://", timeout=PATIENCE) as client, client.lock("cart"), client.lock("coordinates"):
+        store_jobs(client, "mail", 1000, state)
+        monkeypatch.setattr(ranges, "scan", counted_scan)
+        monkeypatch.setattr(BlockingBackend, "range", read_after_a_write)
+        for call in (("lock_graph",), ("lock_graph", "c"), ("lock_graph", "coord/"), ("inventory",), ("doctor",)):
+            work.clear()
+            methodcaller(*call)(client)
+            assert 0 < sum(work) < 250, call
+        assert [lock.name for lock in client.lock_graph("c").locks] == ["cart", "coordinates"]
