@@ -11,7 +11,7 @@ from typing import Final
 
 from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
-from coord._client.common_name import common_name
+from coord._client.certificate_fields import common_name
 from coord._client.tls import Tls, read_file
 from coord._core.callables import check_inline
 from coord.errors import UsageError
