@@ -40,6 +40,7 @@ from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.stamps import Stamper
+from coord.server.member.standalone_data import refuse_standalone_data
 from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.identity import MemberIdentity, encode_identity
 from coord.server.raft.consensus import ConfState, total_size
@@ -141,6 +142,7 @@ def _open_on_disk(
         backend = LmdbBackend.open(files, directory.db, map_size=default_map_size(config.quota_bytes))
         if Wal.exists(files, wal_path):
             wal, recovered = recover_log(files, directory, wal_path, backend, log.segment)
+            refuse_standalone_data(config, backend, recovered)
         else:
             membership = membership or _found_alone(config, backend, environment)
             wal, recovered = create_log(files, wal_path, backend, membership, log.segment)

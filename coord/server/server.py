@@ -380,8 +380,7 @@ class Server:
         await self._peers.start()
         self._run_in_background(probe_peers(member.replica, network))
         self._run_in_background(healing.promote_learners())
-        listed = {part.partition("=")[0] for part in config.initial_cluster.split(",")}  # not validated after founding
-        if config.may_found and len(listed) <= 1 and not config.discovery.enabled:
+        if config.may_found and not config.names_other_members and not config.discovery.enabled:
             self._run_in_background(_advise_join(member))
 
     def _make_peer_server(self, routes: list[Route], http: Handler) -> GrpcServer:

@@ -436,3 +436,47 @@ def test_a_gap_between_database_and_log_is_refused() -> None:
 def test_a_database_with_another_history_is_refused() -> None:
     with pytest.raises(BootRefused, match="different histories"):
         check_consistency(recovered(5, 10), (7, 1), STORED)
+
+
+def in_a_cluster(path: Path, **changes: Any) -> ServerConfig:
+    members = "a=http://127.0.0.1:1,b=http://127.0.0.1:2"
+    return config(
+        path, name="a", initial_advertise_peer_urls=["http://127.0.0.1:1"], initial_cluster=members, **changes
+    )
+
+
+def test_the_data_of_a_server_that_ran_alone_is_not_taken_for_a_cluster(tmp_path: Path) -> None:
+    async def check() -> None:
+        member = await started(config(tmp_path))
+        await put(member, b"k", b"v")
+        await member.stop()
+        joining = config(tmp_path, initial_advertise_peer_urls=["http://127.0.0.1:1"], join=["http://127.0.0.1:2"])
+        for refused in (in_a_cluster(tmp_path), joining):
+            with pytest.raises(BootRefused, match=r"ran alone.*To discard.*coord recover --data-dir"):
+                await started(refused)
+        moved = config(tmp_path, initial_advertise_peer_urls=["http://127.0.0.1:3"])
+        for accepted in (moved, in_a_cluster(tmp_path, force_new_cluster=True), in_a_cluster(tmp_path)):
+            member = await started(accepted)
+            assert value(member, b"k") == b"v"
+            await member.stop()
+
+    run(check)
+
+
+@pytest.mark.parametrize("kind", [MembershipChange.ADD, MembershipChange.UPDATE])
+def test_a_server_that_has_grown_or_moved_only_in_its_log_starts(tmp_path: Path, kind: Any) -> None:
+    async def check() -> None:
+        database = tmp_path / "data/member/db"
+        await (await started(config(tmp_path))).stop()
+        before = shutil.copytree(database, tmp_path / "before")
+        member = await started(config(tmp_path))
+        member_id = 7 if kind == MembershipChange.ADD else member.identity.member_id
+        changed = MemberMessage(ID=member_id, peerURLs=["http://127.0.0.1:1"], isLearner=True)
+        await member.replica.propose_change(MembershipChange(kind=kind, member=changed))
+        crashed = tmp_path / "crashed"
+        shutil.copytree(database.with_name("wal"), crashed / "data/member/wal")
+        shutil.copytree(before, crashed / "data/member/db")
+        await member.stop()
+        await (await started(in_a_cluster(crashed))).stop()
+
+    run(check)

@@ -222,6 +222,11 @@ class ServerConfig:
         return bool(self.join) or self.require_auth
 
     @property
+    def names_other_members(self) -> bool:
+        """True if `join` is set or `initial_cluster` has several names. The list is not validated after founding."""
+        return bool(self.join) or len({part.partition("=")[0] for part in self.initial_cluster.split(",")}) > 1
+
+    @property
     def proxy_file(self) -> Path:
         """The file in which a proxy stores its cluster's members."""
         return Path(self.directory, "proxy", "cluster")
