@@ -69,7 +69,9 @@ def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
         raise ConfigError(f"'{rest[0]}' is not a valid flag")
     path = given.pop(_CONFIG_FILE, "") or environ.get(variable(_CONFIG_FILE), "")
     if path:
-        return flags.build(from_file(path), ["loaded settings from a file; other flags are ignored"])
+        warnings = ["loaded settings from a file; other flags are ignored"]
+        found = from_file(path, warnings.append)
+        return flags.build(found, warnings)
     found, warnings = from_environment(given, environ)
     return flags.build({**found, **given}, warnings)
 

@@ -1,5 +1,6 @@
 """Reads flags from etcd's YAML configuration file."""
 
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import yaml
@@ -23,15 +24,16 @@ _SECTIONS = {
     },
     "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
+_CRL_FLAGS = {"client-transport-security": "client-crl-file", "peer-transport-security": "peer-crl-file"}
 
 
-def from_file(path: str) -> dict[str, str]:
+def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> dict[str, str]:
     """Return the raw flag values from a YAML or JSON file, keyed by flag name.
 
-    The keys are flag names. Unknown keys are ignored, as in etcd.
+    The keys are flag names. Unknown keys are ignored, as in etcd, and reported to `warn`.
 
     Raises:
-        ConfigError: If the file cannot be read.
+        ConfigError: If the file cannot be read, or ignoring one of its keys would be unsafe.
 
     Source: etcd server/embed/config.go configYAML.
     """
@@ -48,12 +50,10 @@ def from_file(path: str) -> dict[str, str]:
         # If this were ignored like other unknown keys, each member would bootstrap a separate cluster.
         raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
     found: dict[str, str] = {}
-    for key, value in content.items():
-        if key in _SECTIONS:
-            found |= _section(key, value)
-            continue
-        name = key if key in FLAGS else str(key).removeprefix(EXPERIMENTAL)
-        if name in FLAGS and value is not None:
+    for key, name, value in _settings(content):
+        if name not in FLAGS:
+            warn(f'ignoring the unrecognized setting "{key}" in {path}')  # its value may be a secret
+        elif value is not None:
             found[name] = _text(FLAGS[name].kind, value)
     for name, text in found.items():
         if Reader.NON_PRINTABLE.search(text):  # from an escape sequence; not valid in a file name
@@ -61,11 +61,16 @@ def from_file(path: str) -> dict[str, str]:
     return found
 
 
-def _section(section: str, values: Any) -> dict[str, str]:
-    if not isinstance(values, dict):
-        return {}
-    names = _SECTIONS[section]
-    return {names[key]: _text(Kind.TEXT, value) for key, value in values.items() if key in names and value is not None}
+def _settings(content: dict[Any, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Yield the key, flag name and value of each setting, including those in sections. The flag may not exist."""
+    for key, value in content.items():
+        if key not in _SECTIONS or not isinstance(value, dict | None):
+            yield key, str(key).removeprefix(EXPERIMENTAL), value
+            continue
+        for inner, setting in (value or {}).items():
+            if key in _CRL_FLAGS and "crl" in str(inner).lower() and setting:
+                raise ConfigError(f"{inner} has no effect in {key}; set {_CRL_FLAGS[key]} at the top level of the file")
+            yield f"{key}.{inner}", _SECTIONS[key].get(inner, ""), setting
 
 
 def _text(kind: Kind, value: Any) -> str:

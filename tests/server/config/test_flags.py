@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from coord.server.__main__ import configure
 from coord.server.config import flags
 from coord.server.config.durations import parse_duration
 from coord.server.config.environment import from_environment
@@ -299,3 +300,22 @@ def test_a_missing_file(tmp_path: Path) -> None:
 def test_a_bad_value_in_a_file_is_a_start_failure(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="max-txn-ops"):
         flags.build(read(tmp_path, "max-txn-ops: many\n"))
+
+
+def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("nmae: a\nwal-dir:\nsocket-options: 1\npeer-transport-security: {name: a, auto-tls: false}\n")
+    warnings = configure([f"--config-file={path}"], {}).warnings
+    named = [each.split('"')[1] for each in warnings if "unrecognized" in each]
+    assert named == ["nmae", "socket-options", "peer-transport-security.name"]
+
+
+@pytest.mark.parametrize(("port", "key"), [("client", "client-crl-file"), ("peer", "crl-file")])
+def test_a_revocation_list_in_a_tls_section_is_refused(tmp_path: Path, port: str, key: str) -> None:
+    with pytest.raises(ConfigError, match=f"set {port}-crl-file at the top level"):
+        read(tmp_path, f"{port}-transport-security:\n  {key}: /x\n")
+
+
+def test_require_auth_needs_client_certificates(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="requires --client-cert-auth"):
+        flags.build(read(tmp_path, "require-auth: true\n"))
