@@ -1,4 +1,4 @@
-"""Reads the common name of a client certificate, which servers use as the user name.
+"""Reads a client certificate's expiry time and its common name, which servers use as the user name.
 
 The standard library parses only the certificates of peers, and `cryptography` is optional.
 """
@@ -7,23 +7,38 @@ from __future__ import annotations
 
 import base64
 import re
+from datetime import datetime
 from typing import Final
 
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
 _COMMON_NAME: Final = b"\x55\x04\x03"  # the object identifier 2.5.4.3
 _VERSION_TAG: Final = 0xA0
-_SUBJECT: Final = 4  # after the serial number, signature algorithm, issuer and validity (RFC 5280, section 4.1)
+_UTC_TIME_TAG: Final = 0x17  # a time with a two-digit year
+_VALIDITY: Final = 3  # after the serial number, signature algorithm and issuer (RFC 5280, section 4.1)
+_SUBJECT: Final = 4
 
 
 def common_name(pem: bytes) -> str:
     """Return the common name of the first certificate, or an empty string. As in etcd, the last of several counts."""
     try:
-        certificate = _elements(base64.b64decode(_CERTIFICATE.findall(pem)[0]))[0][1]
-        fields = [content for tag, content in _elements(_elements(certificate)[0][1]) if tag != _VERSION_TAG]
-        attributes = [_elements(each) for _, group in _elements(fields[_SUBJECT]) for _, each in _elements(group)]
+        attributes = [_elements(each) for _, group in _elements(_fields(pem)[_SUBJECT]) for _, each in _elements(group)]
         return [value for (_, kind), (_, value) in attributes if kind == _COMMON_NAME][-1].decode()
     except (IndexError, ValueError):
         return ""
+
+
+def expiry(pem: bytes) -> datetime | None:
+    """Return when the first certificate expires, or None if it cannot be parsed."""
+    try:
+        tag, text = _elements(_fields(pem)[_VALIDITY])[1]
+        return datetime.strptime(text.decode(), "%y%m%d%H%M%S%z" if tag == _UTC_TIME_TAG else "%Y%m%d%H%M%S%z")
+    except (IndexError, ValueError):
+        return None
+
+
+def _fields(pem: bytes) -> list[bytes]:
+    certificate = _elements(base64.b64decode(_CERTIFICATE.findall(pem)[0]))[0][1]
+    return [content for tag, content in _elements(_elements(certificate)[0][1]) if tag != _VERSION_TAG]
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:

@@ -32,13 +32,13 @@ class Authority:
         self.ca, ca_key = home / "ca.pem", home / "ca.key"
         _openssl("req", "-x509", *_NEW, "-days", "2", "-subj", f"/CN={home.name}", "-keyout", ca_key, "-out", self.ca)
 
-    def issue(self, name: str, extension: str = HERE, subject: str = "CN") -> tuple[Path, Path]:
+    def issue(self, name: str, extension: str = HERE, subject: str = "CN", days: int = 2) -> tuple[Path, Path]:
         """Issue a certificate and key for this subject name, overwriting any existing files."""
         cert, key, request, extra = (self.home / f"{name}.{kind}" for kind in ("pem", "key", "csr", "ext"))
         extra.write_text(extension)
         _openssl("req", *_NEW, "-subj", f"/{subject}={name}", "-keyout", key, "-out", request)
         signing = ("-CAcreateserial", "-CA", self.ca, "-CAkey", self.home / "ca.key")
-        _openssl("x509", "-req", "-days", "2", *signing, "-in", request, "-out", cert, "-extfile", extra)
+        _openssl("x509", "-req", "-days", str(days), *signing, "-in", request, "-out", cert, "-extfile", extra)
         return cert, key
 
     def revoke(self, cert: Path) -> Path:

@@ -17,11 +17,13 @@ import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from coord._client.address import Endpoint
+from coord._client.certificate_fields import expiry
 from coord._client.http2.exchange import C, Exchange, ProtocolError, TransportError
-from coord._client.tls import Tls, file_stamps, ssl_context
+from coord._client.tls import Tls, file_stamps, read_file, ssl_context
 from coord._client.unexpected import unexpected
 from coord._core import fork
 from coord._core.clock import now
@@ -82,6 +84,9 @@ _TIMER_SLACK: Final = 0.02
 
 _CERTIFICATE_ALERTS: Final = ("CERTIFICATE", "UNKNOWN_CA")
 """Substrings of the TLS alerts sent when a client certificate is missing or rejected."""
+
+_REJECTIONS: Final = (NOT_ACCEPTED, "the connection was closed", "Connection reset", "Broken pipe")
+"""How a new connection fails if the client certificate is rejected. The bundled server sends no TLS alert."""
 
 
 _ADVICE: Final = {
@@ -230,6 +235,19 @@ class PoolBase(ABC):
         if stuck and sent_at >= self._retired_at and instant - self._retired_at >= RETIRE_INTERVAL:
             self._retired_at = instant
             self.drop_idle()
+
+    def connect_error(self, error: OSError | TransportError, until: float | None) -> TransportError:
+        """Like `not_connected`, but name an expired client certificate if the server has rejected the connection.
+
+        Raises:
+            UsageError: If the certificate cannot be read.
+        """
+        if self.endpoint.secure and self._tls.cert is not None and status_of(error).text.startswith(_REJECTIONS):
+            date = expiry(read_file(self._tls.cert))
+            if date is not None and date < datetime.now(UTC):
+                text = f"{NOT_ACCEPTED}it expired on {date:%Y-%m-%d %H:%M} UTC; renew it"
+                error = TransportError(Status(statuses.UNAUTHENTICATED, text))
+        return not_connected(error, until)
 
     def headers(self, path: str, until: float | None, metadata: Metadata) -> bytes:
         """Return the headers for a call to `path` with deadline `until`. Most calls share the same headers."""

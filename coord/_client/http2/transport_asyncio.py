@@ -154,7 +154,7 @@ class AsyncPool(PoolBase):
             raise TransportError(error_mapping.CONNECT_TIMED_OUT, sent=False)
         error = connecting.exception()
         if isinstance(error, OSError | TransportError):
-            raise dialing.not_connected(error, None) from error  # a fresh exception for each caller
+            raise self.connect_error(error, None) from error  # a fresh exception for each caller
         return connecting.result()
 
     def _connected(self, connecting: asyncio.Task[SharedConnection]) -> None:

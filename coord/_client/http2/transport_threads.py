@@ -209,7 +209,7 @@ class Pool(PoolBase):
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError | TransportError):
-                raise dialing.not_connected(error, until) from error
+                raise self.connect_error(error, until) from error
             raise
         return connection
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime.logs import logger
-from coord.server.transport.certificates import CertificateFileError, read_revocation_list
+from coord.server.transport.certificates import CertificateFileError, PemFiles, read_revocation_list
 
 _log = logger(__name__)
 
@@ -38,6 +38,14 @@ class CertificateExpiry:
             "peer-trusted-ca-file": peer.trusted_ca_file,
             "peer-crl-file": peer.crl_file,
         }
+        client_files, peer_files = ((each.cert_file, each.key_file, each.trusted_ca_file) for each in (client, peer))
+        self._loaded_with = {
+            "cert-file": client_files,
+            "trusted-ca-file": client_files,
+            "peer-cert-file": peer_files,
+            "peer-trusted-ca-file": peer_files,
+            "peer-client-cert-file": (peer.client_cert_file, peer.client_key_file, peer.trusted_ca_file),
+        }
         self._warned: dict[str, float] = {}
 
     @property
@@ -49,8 +57,10 @@ class CertificateExpiry:
         """Read the files again, and log a warning once a day for each one that needs renewing."""
         now = time.time()
         for flag, path in self._files.items():
-            # A file may be in the middle of being replaced. Connections report files that stay unusable.
+            # While the files are unusable, as with a wrong key, connections use the previous ones and report that.
             with contextlib.suppress(OSError, CertificateFileError):
+                if path and flag in self._loaded_with:
+                    PemFiles(*self._loaded_with[flag], lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).latest()
                 if path and (expiry := _read_expiry(flag, path)) is not None:
                     self.times[flag] = expiry
         for flag, expiry in self.times.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import ssl
 from collections.abc import Iterator
@@ -11,7 +12,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from coord import Tls, aio, connect
 from coord._wire import frames
+from coord.errors import CertificateError
 from tests.conftest import make_server
 from tests.e2e.support.actors import coord
 from tests.support.authority import Authority
@@ -105,3 +108,24 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     server.start()
     until(lambda: is_served(server, cert), "the server to answer", 30)
     assert cert.read_bytes() == made
+
+
+def test_a_client_is_told_that_its_certificate_has_expired(server: ServerProcess, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "ca")
+    files = authority.issue("shop", days=0)
+    expired = Tls(authority.ca, *files)
+    cert, key = authority.issue("server")
+    server.start(
+        flags=[f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
+    )
+    until(lambda: is_served(server, authority.ca, (cert, key)), "the server to answer", 30)
+    until(lambda: not is_served(server, authority.ca, files), "the certificate to expire")
+
+    async def read() -> None:
+        async with aio.connect(server.endpoint, tls=expired, timeout=30) as client:
+            await client.get("k")
+
+    with pytest.raises(CertificateError, match="it expired on 20"):
+        asyncio.run(read())
+    with connect(server.endpoint, tls=expired) as client, pytest.raises(CertificateError, match="it expired on 20"):
+        client.lock("stock").acquire()

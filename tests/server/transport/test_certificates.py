@@ -218,3 +218,14 @@ def test_expiry_is_logged_once_a_day(
     assert expiry.peer_certificates == pytest.approx(now + 2 * 86400, abs=600)
     assert (logged(0), logged(0.5)) == (["a certificate expires soon"], [])
     assert logged(3) == ["a certificate has expired", "a revocation list has expired"]
+
+
+def test_expiry_describes_the_certificate_in_use(authority: Authority) -> None:
+    cert, key = authority.issue("a")
+    expiry = CertificateExpiry(ServerConfig(client_security=Security(str(cert), str(key))))
+    expiry.check()
+    before = expiry.times["cert-file"]
+    for source, target, days in zip(authority.issue("b", days=100), (cert, key), (0, 98), strict=True):
+        target.write_bytes(source.read_bytes())
+        expiry.check()
+        assert round((expiry.times["cert-file"] - before) / 86400) == days
