@@ -31,7 +31,7 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
         flag = names.get(key)
         if flag is None and key != variable("config-file"):
             warnings.append(f'unrecognized environment variable "{key}"')  # its value may be a secret
-        elif flag is not None and flag in given:
+        elif flag in given and environ[key]:
             raise ConfigError(
                 f'conflicting environment variable "{key}" is shadowed by corresponding command-line flag '
                 "(either unset environment variable or disable flag)"

@@ -88,6 +88,14 @@ def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source
     assert [path.name for path in host.volume("data").iterdir()] == ["a"]
 
 
+def test_the_image_advertises_the_port_that_it_listens_on_and_ignores_empty_variables(host: Host) -> None:
+    command = [*COMMAND, "--listen-client-urls", "http://0.0.0.0:4001"]
+    server = host.start("coord", command, VARIABLES | {"ETCD_CORS": ""}, {"/var/lib/coord": host.volume("data")}, USER)
+    until(partial(is_healthy, server), "it is healthy", PATIENCE)
+    members = server.run("coord", "member", "list", "--endpoints=http://coord:4001", "--command-timeout=60")
+    assert "http://127.0.0.1:4001" in members.stdout
+
+
 def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> None:
     init = code_blocks("deployment.md", "Compose")[1].splitlines()[0]
     (host.home / "deploy").mkdir()
