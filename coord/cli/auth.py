@@ -156,9 +156,13 @@ def revoke_role(options: Options, name: str, role_name: str) -> None:
 @_user_argument
 @click.pass_obj
 def delete_user(options: Options, name: str) -> None:
-    """Delete a user."""
-    options.connect().auth.delete_user(name)
+    """Delete a user. Its roles remain, because other users may have them."""
+    auth = options.connect().auth
+    roles = auth.user_roles(name)
+    auth.delete_user(name)
     output.line(f"User {name} deleted")
+    if name in roles:
+        output.problem(f"The role {name} remains. If no other user needs it, run: coord role delete {name}")
 
 
 @role.command("add", example="coord role add billing")

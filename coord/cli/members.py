@@ -10,7 +10,7 @@ import click
 
 from coord._core.model import ClusterMember
 from coord._core.waiting import Mailbox
-from coord._wire.statuses import LEARNER_NOT_READY
+from coord._wire.statuses import LEARNER_NOT_READY, MEMBER_NOT_FOUND
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Command, Group
@@ -125,7 +125,7 @@ def move_leader(options: Options, member: str) -> None:
 
 @contextmanager
 def _client(options: Options) -> Iterator[Client]:
-    """Connect. If a request fails because the cluster has no leader, print how to recover."""
+    """Connect. If a request fails because the cluster has no leader or no such member, print advice."""
     client = options.connect()
     try:
         yield client
@@ -133,6 +133,10 @@ def _client(options: Options) -> Iterator[Client]:
         with suppress(CoordError):
             if not client.status().leader:
                 output.problem(NO_LEADER)
+        raise
+    except RequestRefused as refused:
+        if refused.text == MEMBER_NOT_FOUND.text:  # a name such as "c" is also a valid ID
+            output.problem("Specify a member by its ID, not by its name. `coord member list` shows the IDs.")
         raise
 
 

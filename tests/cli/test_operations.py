@@ -20,6 +20,7 @@ import coord
 from coord._client.network_backend import BlockingBackend
 from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
+from coord.server.run.embedded import EmbeddedServer
 from tests.cli.test_main import run
 from tests.recipes.config.test_round_trip import JSON, MAPS
 from tests.support.stored_jobs import store_jobs
@@ -146,6 +147,27 @@ def test_jobs(cli, client):
     until(lambda: "done" in cli("jobs", "history", "report")[1], "it has run")
     (job,) = json.loads(cli("jobs", "list", "-w", "json")[1])["jobs"]
     assert (job["paused"], job["outcome"], job["next_run"]) == (True, "done", None)
+
+
+def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys):
+    with EmbeddedServer() as one, EmbeddedServer() as other:
+        assert run(capsys, "--endpoints", one.url, "status", "--cluster")[0] == 0
+        code, _, err = run(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
+    assert (code, "different clusters" in err) == (1, True)
+
+
+def test_a_member_name_in_place_of_an_id_is_explained(cli):
+    code, _, err = cli("member", "remove", "c")
+    assert (code, "not by its name" in err) == (1, True)
+
+
+def test_deleting_a_user_names_the_role_that_remains(capsys):
+    with EmbeddedServer() as server, coord.connect(server.url) as client:
+        client.auth.add_user("shop")
+        client.auth.add_role("shop")
+        client.auth.grant_role("shop", "shop")
+        code, _, err = run(capsys, "--endpoints", server.url, "user", "delete", "shop")
+    assert (code, "coord role delete shop" in err) == (0, True)
 
 
 def test_doctor_without_a_server(capsys):

@@ -141,7 +141,10 @@ def check_unused_certificates(endpoint: Endpoint, tls: Tls, timeout: float | Non
             connection.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0, b""))
             if connection.recv(1):  # in TLS 1.3, a rejection arrives only after the handshake
                 return []
-        message = "client certificates are required, but authentication is disabled, so each of them has full access"
+        message = (
+            "client certificates are required, but authentication is disabled, so each of them has full access; "
+            "with --require-auth, only root is served"
+        )
         advice = "Run coord cluster add-user for each application, or coord auth enable."
         return [Finding("warning", "authentication", "cluster", "", message, advice)]
     return []

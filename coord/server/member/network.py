@@ -150,7 +150,8 @@ class Network:
             self.removed.resolve(None)
             self._loop.call_soon(self._replica.fail_pending)  # after the results of applied entries are delivered
             _log.warning(
-                "this member was removed from the cluster and is stopping; its data directory can be deleted",
+                "this member was removed from the cluster and is stopping; "
+                "disable its service before you delete its data directory",
                 hint="a directory that was replaced by an empty one can never be used again",
             )
             self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.must_stop.resolve, None)
