@@ -1099,7 +1099,7 @@ def queue(
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack` or a lost consumer. By default
             the delay doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single
-            consumer keeps strict order.
+            consumer keeps strict order, unless it crashes or loses its lease.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -10,11 +9,12 @@ from typing import TYPE_CHECKING, Final
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.callables import call, check_inline
 from coord._core.durations import Duration, seconds
+from coord._core.logs import SafeLogger
 
 if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
-logger = logging.getLogger("coord.queue")
+logger = SafeLogger("coord.queue")
 
 FIRST_DELAY_SECONDS: Final = 1.0
 MAX_DELAY_SECONDS: Final = 3600.0
@@ -43,12 +43,17 @@ class Backoff:
                 logger.exception("the backoff strategy %r failed; using the default delay", self._option)
         elif self._option is not None:
             return self._option
-        return jittered(exponential_delay(attempts, FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS))
+        return default_delay(attempts)
 
     def jittered_delay(self, attempts: int) -> float:
         """Like `delay`, but with jitter whatever the option, for jobs that failed together."""
         delay = self.delay(attempts, None)
         return delay if self._option is None else jittered(delay)
+
+
+def default_delay(attempts: int) -> float:
+    """Return the seconds to wait if the queue has no `backoff`, or its function has failed."""
+    return jittered(exponential_delay(attempts, FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS))
 
 
 def _delay_function(option: DelayFunction | wait_base) -> DelayFunction:

@@ -1,4 +1,4 @@
-"""The stored record of a failed attempt."""
+"""How a failed attempt is stored and logged."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ import socket
 import time
 import traceback
 from dataclasses import asdict, dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
+from coord._core.logs import SafeLogger
 from coord.recipes._base.records import encode_json, none_if_invalid
+
+logger = SafeLogger("coord.queue")
 
 KEPT_FAILURES: Final = 3
 MAX_ERROR_LENGTH: Final = 500
@@ -39,6 +42,25 @@ class JobFailure:
 
     def _encode(self) -> bytes:
         return encode_json(asdict(self))
+
+
+class FailureReport(NamedTuple):
+    """What a consumer logs once it has stored a failed attempt. Until then, the job is not known to be dead."""
+
+    queue: str
+    job: str
+    attempt: int
+    is_last: bool
+    reason: str
+    error: BaseException | None = None
+
+    def log(self) -> None:
+        """Log an error if the job is dead, and a warning otherwise."""
+        details = (self.job, self.queue, self.attempt, self.reason)
+        if self.is_last:
+            logger.error("job %r in queue %r is dead after attempt %d: %s", *details, exc_info=self.error)
+        else:
+            logger.warning("job %r in queue %r will be retried, attempt %d failed: %s", *details, exc_info=self.error)
 
 
 def new_failure(attempt: int, cause: BaseException | str) -> JobFailure:

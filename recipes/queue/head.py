@@ -158,8 +158,12 @@ class QueueHead:
 
     async def write(self, compares: tuple[Compare, ...], writes: tuple[Op, ...], retrier: Retrier) -> HeadPage:
         """Commit a conditional write and return the resulting page, whether or not the conditions held."""
+        return self.parse_page(await retrier.txn(self.write_txn(compares, writes)))
+
+    def write_txn(self, compares: tuple[Compare, ...], writes: tuple[Op, ...]) -> Txn:
+        """Return the transaction of `write`."""
         reads = self.read_ops()
-        return self.parse_page(await retrier.txn(Txn(compares, (*writes, *reads), reads)))
+        return Txn(compares, (*writes, *reads), reads)
 
     def gate_unchanged(self, page: HeadPage) -> Compare:
         """Return the condition that the gate has not been written since the page was read."""

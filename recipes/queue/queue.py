@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -43,9 +42,8 @@ from coord.recipes.queue.worker import AsyncWorker
 if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
-logger = logging.getLogger("coord.queue")
-
 MAX_PAGE_SIZE: Final = 1000
+MAX_UNIQUE_KEY_BYTES: Final = 64 * 1024  # quoting may triple it, and a request contains it up to four times
 
 
 class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
@@ -65,7 +63,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack` or a lost consumer. By default
             the delay doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single
-            consumer keeps strict order.
+            consumer keeps strict order, unless it crashes or loses its lease.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
@@ -146,7 +144,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
                 a new one.
             unique_key: If a job with the same key is waiting, delayed or running, return its ID instead of enqueuing
-                a new one.
+                a new one. At most 64 KiB.
             task: A name for the job that a `QueueGate` can wait for.
             timeout: How long to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
                 the client's timeout otherwise.
@@ -160,7 +158,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         job = _new_job(self._contents([item], key=dedup_key, named=task), priority, delay)._replace(
             dedup_key=None if dedup_key is None else quoted("dedup_key", dedup_key),
             task_key=None if task is None else self._keys.task_key(task),
-            unique="" if unique_key is None else quoted("unique_key", unique_key).decode(),
+            unique="" if unique_key is None else _unique(unique_key),
         )
         return (await self._put(job, self._put_limit(timeout)))[0]
 
@@ -423,7 +421,6 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             try:
                 self._decode(job)
             except Exception as error:  # noqa: BLE001 - the model's validators may raise anything
-                logger.error("attempt %d of job %r in queue %r failed: %s", job.attempts, job.id, self.name, error)
                 await run_async(job._leave(error))
             else:
                 return job
@@ -447,6 +444,14 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
 
 def _new_job(contents: Sequence[Content], priority: int, delay: Duration | datetime) -> NewJob:
     return NewJob(contents, check_int(priority, "priority", minimum=0, maximum=255), _due_time(delay))
+
+
+def _unique(key: str) -> str:
+    """Return the stored form of a `unique_key`."""
+    stored = quoted("unique_key", key).decode()
+    if (size := len(key.encode())) > MAX_UNIQUE_KEY_BYTES:
+        raise UsageError(f"unique_key must be at most 64 KiB, got {size} bytes; use a hash of it instead")
+    return stored
 
 
 def _due_time(delay: Duration | datetime) -> float | None:

@@ -9,16 +9,17 @@ was read, so concurrent consumers cannot move a job twice.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, Final
 
-from coord._core.model import KeyValue
+from coord._core.model import KeyValue, TxnResult
+from coord.errors import RequestTooLarge
 from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.backoff import Backoff
-from coord.recipes.queue.failure import JobFailure
+from coord.recipes.queue.failure import FailureReport, JobFailure
 from coord.recipes.queue.head import HeadPage, QueueHead
 from coord.recipes.queue.storage import QueueEntry, parse_entry
 
@@ -44,6 +45,7 @@ class Requeuer:
         self.max_attempts = max_attempts
         self.backoff = backoff
         self.wall_clock = wall_clock
+        self._batch_size = head.batch_size
         self._foreign_count = 0  # keys in the taken range that are not jobs
         name = head.keys.queue
         self._report_foreign = cache(lambda key: logger.warning("key %r in queue %r is not a job", key, name))
@@ -56,9 +58,18 @@ class Requeuer:
         """
         keys, entry = self.keys, entry._replace(failures=entry.failures + 1)
         record = keys.put_failure(entry, failure)
-        if delay is None or (self.max_attempts is not None and entry.attempts >= self.max_attempts):
+        if self._is_last(entry, delay):
             return (Put(keys.dead + entry.job.encode(), entry.encode()), record, *keys.free_unique(entry))
         return (keys.put_delayed(entry, self.wall_clock() + delay) if delay else keys.put_ready(entry), record)
+
+    def report(
+        self, entry: QueueEntry, delay: float | None, reason: str, error: BaseException | None = None
+    ) -> FailureReport:
+        """Return what to log once `fail_ops` have been applied."""
+        return FailureReport(self.keys.queue, entry.job, entry.attempts, self._is_last(entry, delay), reason, error)
+
+    def _is_last(self, entry: QueueEntry, delay: float | None) -> bool:
+        return delay is None or (self.max_attempts is not None and entry.attempts >= self.max_attempts)
 
     def nack_ops(self, entry: QueueEntry, failure: JobFailure, delay: float | None) -> tuple[Op, ...]:
         """Return the operations that settle a failed attempt."""
@@ -77,32 +88,55 @@ class Requeuer:
         """
         return page.unclaimed != self._foreign_count
 
+    async def _with_halving(self, move: Callable[[Retrier], Awaitable[HeadPage]], retrier: Retrier) -> HeadPage:
+        """Repeat `move` with smaller batches while the server refuses their size. No job is taken until it succeeds."""
+        while True:
+            size = self._batch_size
+            try:
+                return await move(retrier)
+            except RequestTooLarge:
+                if size == 1:
+                    raise
+                self._batch_size = size // 2
+
     async def requeue_orphans(self, retrier: Retrier) -> HeadPage:
         """Requeue all taken jobs that have no claim, and return the new head."""
-        keys, batch_size = self.keys, self._head.batch_size
+        return await self._with_halving(self._requeue_orphans, retrier)
+
+    async def _requeue_orphans(self, retrier: Retrier) -> HeadPage:
+        keys, batch_size = self.keys, self._batch_size
         reads = (Get(*all_of(keys.taken_jobs)), Get(*all_of(keys.claims + b"/"), keys_only=True))
         found = await retrier.txn(Txn(then=reads))
         taken, claims = found.range(0).items, {item.key for item in found.range(1).items}
         moves = list(self._orphan_moves(taken, claims))
         page = None
         for start in range(0, len(moves), batch_size):
-            page = await self._head.write((), (*moves[start : start + batch_size], Put(keys.returned)), retrier)
+            page = await self._commit_orphans(moves[start : start + batch_size], retrier)
         if page is None:
             self._foreign_count = len(taken) - len(claims)
             page = await self._head.read(retrier)
         return page
 
-    def _orphan_moves(self, taken: Sequence[KeyValue], claims: set[bytes]) -> Iterator[Txn]:
+    async def _commit_orphans(self, moves: Sequence[tuple[Txn, FailureReport]], retrier: Retrier) -> HeadPage:
+        requests, reports = zip(*moves, strict=True)
+        response = await retrier.txn(self._head.write_txn((), (*requests, Put(self.keys.returned))))
+        for report, result in zip(reports, response.results, strict=False):
+            if isinstance(result, TxnResult) and result.succeeded:  # otherwise another consumer was faster
+                report.log()
+        return self._head.parse_page(response)
+
+    def _orphan_moves(self, taken: Sequence[KeyValue], claims: set[bytes]) -> Iterator[tuple[Txn, FailureReport]]:
         for item in taken:
             parsed = parse_entry(item.value)
             if parsed is None or not isinstance(parsed[1].get("by"), str):
                 self._report_foreign(item.key)
             elif (claim := self.keys.claims + b"/" + parsed[1]["by"].encode()) not in claims:
-                # Without a delay, a job that crashes its process would run beside the same jobs until all are dead.
-                entry = parsed[0]
+                entry, loss = parsed[0], self._loss(*parsed)
+                # Jitter separates a job that crashes its process from the other jobs that the process was running.
                 delay = self.backoff.jittered_delay(entry.attempts) if entry.losses else 0
-                requeue = self.fail_ops(entry._replace(losses=entry.losses + 1), self._loss(*parsed), delay)
-                yield Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), *requeue))
+                requeue = self.fail_ops(entry._replace(losses=entry.losses + 1), loss, delay)
+                request = Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), *requeue))
+                yield request, self.report(entry, delay, f"pid {loss.pid} on {loss.host} did not finish it")
 
     def _loss(self, entry: QueueEntry, fields: dict[str, Any]) -> JobFailure:
         host, pid = str(fields.get("host", "")), fields.get("pid")
@@ -121,9 +155,12 @@ class Requeuer:
 
         A job enqueued with a delay joins the end of the queue. A job nacked with a delay keeps its position.
         """
+        return await self._with_halving(self._move_due, retrier)
+
+    async def _move_due(self, retrier: Retrier) -> HeadPage:
         keys = self.keys
         found = await retrier.read(
-            Get(keys.delayed, keys.delayed + b"%016x" % (self._now() + 1), limit=self._head.batch_size)
+            Get(keys.delayed, keys.delayed + b"%016x" % (self._now() + 1), limit=self._batch_size)
         )
         if not found.items:
             return await self._head.read(retrier)

@@ -6,9 +6,9 @@ import asyncio
 import contextvars
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -21,6 +21,7 @@ from coord._core.misuse import Checked
 from coord._core.signals import BeforeSigterm, exit_on_sigterm, terminating
 from coord._core.waiting import join
 from coord.recipes._base.client import Background, RecipeClient
+from coord.recipes.queue.attempt import Attempt
 from coord.recipes.queue.dispatch import Dispatcher, Take
 
 _workers: Final[weakref.WeakKeyDictionary[Background, object]] = weakref.WeakKeyDictionary()
@@ -54,7 +55,7 @@ class _WorkerBase(Checked):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._queue!r} concurrency={self._concurrency}>"
 
-    def _start(self, work: Callable[..., Awaitable[None]], loop: object = None) -> Background:
+    def _launch(self, work: Callable[..., Awaitable[None]], loop: object = None) -> Background:
         helpers: set[Any] = set()
         handle = self._client._background(partial(work, helpers), name=f"consume {self._queue}")
         handle.outlasts_close, handle.grace, handle.helpers = True, self._grace, helpers
@@ -75,10 +76,12 @@ class Worker(_WorkerBase):
         that takes longer keeps its job until it returns, times out or the process exits. Closing the client waits
         for it until then.
 
+        If all handlers are stuck past the `visibility_timeout`, the worker logs an error and waits for one to return.
+
         Raises:
             ClosedError: If the client was closed.
         """
-        return self._start(self._work)
+        return self._start(fail_if_stuck=False)
 
     def run(self) -> None:
         """Like `start`, but block until Ctrl-C or SIGTERM stops the worker. This calls `coord.exit_on_sigterm`.
@@ -89,7 +92,7 @@ class Worker(_WorkerBase):
             CoordError: If all handlers and their replacements are stuck past the `visibility_timeout`.
         """
         exit_on_sigterm()
-        handle = self.start()
+        handle = self._start(fail_if_stuck=True)
         try:
             handle.wait()
         except SystemExit:  # possibly from the application's own SIGTERM handler
@@ -98,24 +101,43 @@ class Worker(_WorkerBase):
         finally:
             handle.stop()
 
-    async def _work(self, threads: set[threading.Thread], backend: Backend) -> None:
-        dispatcher, inbox = self._dispatcher(backend), SimpleQueue[Any]()
-        serve = partial(self._serve, dispatcher, inbox)
+    def _start(self, *, fail_if_stuck: bool) -> Background:
+        handle = futures.Future[Background]()  # the thread starts before its handle exists
+        work = partial(self._work, stop=lambda: handle.result().abandon(), fail_if_stuck=fail_if_stuck)
+        handle.set_result(self._launch(work))
+        return handle.result()
 
-        def start(job: Any) -> None:
-            inbox.put(job)
+    async def _work(
+        self, threads: set[threading.Thread], backend: Backend, *, stop: Callable[[], None], fail_if_stuck: bool
+    ) -> None:
+        dispatcher, inbox = self._dispatcher(backend), SimpleQueue[Attempt | None]()
+        serve = partial(self._serve, dispatcher, inbox)
+        errors: list[BaseException] = []
+
+        def start(attempt: Attempt) -> None:
+            inbox.put(attempt)
             if len(dispatcher.handlers) > len(threads) - 1:  # a thread is stuck; the settler does not count
                 self._spawn(threads, serve)
 
+        def settle() -> None:
+            try:
+                run_blocking(dispatcher.settle())
+            except BaseException as error:  # noqa: BLE001 - raised below
+                errors.append(error)
+                stop()
+
         for _ in range(self._concurrency):
             self._spawn(threads, serve)
-        settler = self._spawn(threads, lambda: run_blocking(dispatcher.settle()))
+        settler = self._spawn(threads, settle)
         try:
-            await dispatcher.dispatch(start)
+            await dispatcher.dispatch(start, fail_if_stuck=fail_if_stuck)
         finally:
             for _ in threads:
                 inbox.put(None)
             join(settler)
+            if errors:
+                await dispatcher.drain(errors[0])
+                raise errors[0]
 
     def _spawn(self, threads: set[threading.Thread], target: Callable[[], None]) -> threading.Thread:
         thread = threading.Thread(target=target, name=f"coord-consume {self._queue}-{len(threads)}", daemon=True)
@@ -123,16 +145,16 @@ class Worker(_WorkerBase):
         thread.start()
         return thread
 
-    def _serve(self, dispatcher: Dispatcher, inbox: SimpleQueue[Any]) -> None:
-        for job in iter(inbox.get, None):
+    def _serve(self, dispatcher: Dispatcher, inbox: SimpleQueue[Attempt | None]) -> None:
+        while attempt := inbox.get():
             context = contextvars.copy_context()  # as in a task, nothing carries over
-            dispatcher.finish(job, context.run(self._call, job))
+            dispatcher.finish(attempt, context.run(self._call, attempt))
 
-    def _call(self, job: Any) -> BaseException | None:
+    def _call(self, attempt: Attempt) -> BaseException | None:
         try:
-            job.check()
-            self._decode(job)
-            call(self._handler, job)
+            attempt.begin()
+            self._decode(attempt.job)
+            call(self._handler, attempt.job)
         except BaseException as error:  # noqa: BLE001 - signals reach only the main thread, so this is the handler's
             return error
         return None
@@ -147,10 +169,12 @@ class AsyncWorker(_WorkerBase):
         Stopping the handle or closing the client waits up to `grace` for running handlers, then cancels them. A
         handler inside ``job.to_thread`` keeps its job until the function returns, because a thread cannot be cancelled.
 
+        If all handlers are stuck past the `visibility_timeout`, the worker logs an error and waits for one to return.
+
         Raises:
             ClosedError: If the client was closed.
         """
-        return self._start(self._work, asyncio.get_running_loop())
+        return self._start(fail_if_stuck=False)
 
     async def run(self) -> None:
         """Like `start`, but wait until a cancellation or SIGTERM stops the worker. This calls `coord.exit_on_sigterm`.
@@ -160,7 +184,7 @@ class AsyncWorker(_WorkerBase):
             RequestRefused: If the server denies access to the queue.
             CoordError: If all handlers and their replacements are stuck past the `visibility_timeout`.
         """
-        handle = self.start()
+        handle = self._start(fail_if_stuck=True)
         # SIGTERM would make `asyncio.run` cancel all tasks, including the handlers, so it has to wait for them.
         sigterm = BeforeSigterm(_stop_all)
         sigterm.install()
@@ -177,35 +201,45 @@ class AsyncWorker(_WorkerBase):
                 sigterm.done()
         await asyncio.sleep(0)  # lets a forwarded SIGTERM end the program
 
-    async def _work(self, tasks: set[asyncio.Task[Any]], backend: Backend) -> None:
+    def _start(self, *, fail_if_stuck: bool) -> Background:
+        return self._launch(partial(self._work, fail_if_stuck=fail_if_stuck), asyncio.get_running_loop())
+
+    async def _work(self, tasks: set[asyncio.Task[Any]], backend: Backend, *, fail_if_stuck: bool) -> None:
         dispatcher = self._dispatcher(backend)
         # The default executor may have fewer threads than the worker has slots, and asyncio needs it to resolve names.
         pool = futures.ThreadPoolExecutor(2 * self._concurrency, f"coord-consume {self._queue}")  # with replacements
 
-        def start(job: Any) -> None:
-            task = asyncio.create_task(self._call(job))
-            job._executor, job._block = pool, task  # losing the job cancels its block
-            tasks.add(task)
-            task.add_done_callback(partial(finish, job))  # this also runs if the task is cancelled before it starts
+        async def serve(attempt: Attempt) -> None:
+            dispatcher.keep_waiting()
+            dispatcher.finish(attempt, await self._call(attempt, pool))  # before another task can block the loop
 
-        def finish(job: Any, task: asyncio.Task[Any]) -> None:
+        def start(attempt: Attempt) -> None:
+            task = asyncio.create_task(serve(attempt))
+            tasks.add(task)
+            task.add_done_callback(partial(clean_up, attempt))
+
+        def clean_up(attempt: Attempt, task: asyncio.Task[None]) -> None:
             tasks.discard(task)
-            job._block = None
-            dispatcher.finish(job, asyncio.CancelledError() if task.cancelled() else task.exception() or task.result())
+            if attempt in dispatcher.handlers:  # cancelled before it started, or ended by KeyboardInterrupt
+                dispatcher.finish(attempt, asyncio.CancelledError() if task.cancelled() else task.exception())
 
         settler = asyncio.create_task(dispatcher.settle())
         try:
-            await dispatcher.dispatch(start)
+            with _cancelled_after(settler):
+                await dispatcher.dispatch(start, fail_if_stuck=fail_if_stuck)
         finally:
-            await self._finish(dispatcher, settler, tasks)
-            pool.shutdown(wait=False)
+            try:
+                await self._finish(dispatcher, settler, tasks)
+            finally:
+                pool.shutdown(wait=False)
 
-    async def _call(self, job: Any) -> BaseException | None:
+    async def _call(self, attempt: Attempt, pool: futures.Executor) -> BaseException | None:
+        job: Any = attempt.job
         try:
-            job.check()
+            job._run_in_task(pool)
+            attempt.begin()
             self._decode(job)
             await async_call(self._handler, job)
-            job._check_awaited()
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - a SystemExit that left this task would stop the event loop
@@ -220,9 +254,32 @@ class AsyncWorker(_WorkerBase):
                 task.cancel("the worker was stopped")
 
         asyncio.get_running_loop().call_later(self._grace, cancel)
-        while not settler.done() or settler.cancelled():
-            if settler.cancelled():  # along with the handlers, whose jobs must still be requeued
-                settler = asyncio.create_task(dispatcher.settle())
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([settler])
-        settler.result()
+        if (error := await _complete(settler, dispatcher.settle)) is not None:
+            drain = partial(dispatcher.drain, error)
+            raise await _complete(asyncio.create_task(drain()), drain) or error
+
+
+async def _complete(task: asyncio.Task[None], restart: Callable[[], Coroutine[Any, Any, None]]) -> BaseException | None:
+    """Wait for a task despite cancellations, and return its exception."""
+    while not task.done() or task.cancelled():
+        if task.cancelled():  # along with the handlers, whose jobs must still be requeued
+            task = asyncio.create_task(restart())
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([task])
+    return task.exception()
+
+
+@contextmanager
+def _cancelled_after(task: asyncio.Task[None]) -> Iterator[None]:
+    """Cancel the block if `task` ends first."""
+    current = asyncio.current_task()
+
+    def cancel(_: object) -> None:
+        if current is not None and not current.cancelling():  # a further cancellation could cost a job an attempt
+            current.cancel()
+
+    task.add_done_callback(cancel)
+    try:
+        yield
+    finally:
+        task.remove_done_callback(cancel)

@@ -494,6 +494,10 @@ class AsyncBlockGuard(GuardBase):
         if only_ours and isinstance(error, asyncio.CancelledError):
             raise self._loss() from error
 
+    def _run_in_task(self, executor: Executor) -> None:
+        """Treat the rest of the current task as the guard's block, and use `executor` for `to_thread`."""
+        self._block, self._executor = asyncio.current_task(), executor
+
     def _handle_loss(self) -> None:
         try:
             self._loop.call_soon_threadsafe(self._handle_loss_on_loop)

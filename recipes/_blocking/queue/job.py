@@ -56,5 +56,5 @@ class Job(JobBase[ItemT], Guard):
         def send() -> None:
             run_blocking(self._nack(delay, reason, timeout, retry=retry))
 
-        self._rejected = True
+        self._claim.rejected = True
         return send()

@@ -37,7 +37,7 @@ from coord.recipes.queue.items import ItemModel, encode_item
 from coord.recipes.queue.job import ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
 from coord.recipes.queue.producer import NewJob, Producer, batches
-from coord.recipes.queue.queue import MAX_PAGE_SIZE, _new_job, logger
+from coord.recipes.queue.queue import MAX_PAGE_SIZE, _new_job, _unique
 from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
 from coord.recipes.queue.worker import Worker
@@ -63,7 +63,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack` or a lost consumer. By default
             the delay doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single
-            consumer keeps strict order.
+            consumer keeps strict order, unless it crashes or loses its lease.
         dedup_window: How long the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
         ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
@@ -144,7 +144,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
                 a new one.
             unique_key: If a job with the same key is waiting, delayed or running, return its ID instead of enqueuing
-                a new one.
+                a new one. At most 64 KiB.
             task: A name for the job that a `QueueGate` can wait for.
             timeout: How long to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
                 the client's timeout otherwise.
@@ -158,7 +158,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         job = _new_job(self._contents([item], key=dedup_key, named=task), priority, delay)._replace(
             dedup_key=None if dedup_key is None else quoted("dedup_key", dedup_key),
             task_key=None if task is None else self._keys.task_key(task),
-            unique="" if unique_key is None else quoted("unique_key", unique_key).decode(),
+            unique="" if unique_key is None else _unique(unique_key),
         )
         return (self._put(job, self._put_limit(timeout)))[0]
 
@@ -419,7 +419,6 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             try:
                 self._decode(job)
             except Exception as error:  # noqa: BLE001 - the model's validators may raise anything
-                logger.error("attempt %d of job %r in queue %r failed: %s", job.attempts, job.id, self.name, error)
                 run_blocking(job._leave(error))
             else:
                 return job

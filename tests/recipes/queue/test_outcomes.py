@@ -1,0 +1,147 @@
+"""Both workers and both kinds of `take()` give a job the same outcome, and log it in the same way."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+from unittest.mock import patch
+from uuid import uuid4
+
+import pytest
+
+import coord
+from coord._core.coroutines import run_blocking
+from coord.errors import JobLost, SpaceExceeded, UsageError
+from tests.support.waiting import PATIENCE
+
+Handler = Callable[[Any], Coroutine[Any, Any, None]]
+
+
+async def result(call: Any) -> None:
+    """Complete a call of the blocking or the asyncio API."""
+    if inspect.isawaitable(call):
+        await call
+
+
+def handler(method: str = "check", error: type[BaseException] | None = None, **options: Any) -> Handler:
+    async def handle(job: Any) -> None:
+        await result(getattr(job, method)(**options))
+        if error is not None:
+            raise error
+
+    return handle
+
+
+def refused(method: str) -> Handler:
+    async def handle(job: Any) -> None:
+        with patch("coord.recipes.queue.job.settle", side_effect=SpaceExceeded("full")), suppress(SpaceExceeded):
+            await result(getattr(job, method)())
+
+    return handle
+
+
+class Case(NamedTuple):
+    handle: Handler
+    stored: tuple[str, int, str] | None  # the job's state, its attempts, and its reason up to the colon
+    logged: str = ""
+    raised: type[BaseException] | None = None  # by the block of `take()`
+    max_attempts: int = 2
+
+
+RETRIED, DEAD = "WARNING will be retried", "ERROR is dead"
+CASES = {
+    "returns": Case(handler(), None),
+    "raises": Case(handler(error=KeyError), ("delayed", 1, "KeyError"), RETRIED, KeyError),
+    "raises in its last attempt": Case(handler(error=KeyError), ("dead", 1, "KeyError"), DEAD, KeyError, 1),
+    "exits": Case(handler(error=SystemExit), ("ready", 0, ""), raised=SystemExit),
+    "is cancelled": Case(handler(error=asyncio.CancelledError), ("ready", 0, ""), raised=asyncio.CancelledError),
+    "acks": Case(handler("ack"), None),
+    "acks and raises": Case(handler("ack", KeyError), None, raised=KeyError),
+    "nacks": Case(handler("nack"), ("delayed", 1, "rejected"), RETRIED),
+    "nacks and raises": Case(handler("nack", KeyError), ("delayed", 1, "rejected"), RETRIED, KeyError),
+    "nacks without retry": Case(handler("nack", retry=False), ("dead", 1, "rejected"), DEAD),
+    "fails to ack": Case(refused("ack"), None),
+    "fails to nack": Case(refused("nack"), ("delayed", 1, "UsageError"), RETRIED, UsageError),
+    "releases": Case(handler("release"), ("dead", 1, "the consumer was lost"), DEAD, max_attempts=1),
+    "times out": Case(handler("extend", visibility_timeout=0), ("dead", 1, "TimeoutError"), DEAD, JobLost, 1),
+}
+
+
+def in_worker(queue: coord.Queue, handle: Handler) -> None:
+    def once(job: coord.Job) -> None:
+        queue.pause()
+        worker.abandon()
+        run_blocking(handle(job))
+
+    worker = queue.consume(once).start()
+    queue.resume()
+    worker.wait(timeout=PATIENCE)
+
+
+async def in_async_worker(queue: coord.aio.Queue, handle: Handler) -> None:
+    async def once(job: coord.aio.Job) -> None:
+        await queue.pause()
+        worker.abandon()
+        await handle(job)
+
+    worker = queue.consume(once).start()
+    await queue.resume()
+    await worker.wait(timeout=PATIENCE)
+
+
+def in_block(queue: coord.Queue, handle: Handler) -> type[BaseException] | None:
+    queue.resume()
+    try:
+        with queue.take() as job:
+            run_blocking(handle(job))
+    except BaseException as error:
+        return type(error)
+    return None
+
+
+async def in_async_block(queue: coord.aio.Queue, handle: Handler) -> type[BaseException] | None:
+    await queue.resume()
+    try:
+        async with queue.take() as job:
+            await handle(job)
+    except BaseException as error:
+        return type(error)
+    return None
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[coord.Client]:
+    with coord.connect("memory://") as made:
+        yield made
+
+
+@pytest.mark.parametrize("consume", [in_worker, in_async_worker, in_block, in_async_block])
+@pytest.mark.parametrize("name", CASES)
+def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: str, consume: Any) -> None:
+    case, is_block = CASES[name], consume in (in_block, in_async_block)
+    options: dict[str, Any] = {"max_attempts": case.max_attempts, "backoff": "1h", "visibility_timeout": "1h"}
+    queue = client.queue(uuid4().hex, **options)
+    queue.pause()  # until the handler can refer to its worker
+    job_id = queue.put("x")
+
+    async def in_asyncio() -> object:
+        async with coord.aio.connect(client.endpoints[0]) as own:
+            return await consume(own.queue(queue.name, **options), case.handle)
+
+    raised = asyncio.run(in_asyncio()) if inspect.iscoroutinefunction(consume) else consume(queue, case.handle)
+    queue.pause()
+    with pytest.raises(coord.errors.QueueEmpty):
+        queue.take(timeout=0)  # requeues a job that has lost its consumer
+
+    expected = ("dead", 1, "the consumer was lost") if is_block and name == "times out" else case.stored
+    job = queue.job(job_id)
+    assert (job and (job.state.value, job.attempts, job.reason.partition(":")[0])) == expected
+    assert raised is (case.raised if is_block else None)
+    fates = ("will be retried", "is dead")
+    logged = [f"{each.levelname} {fate}" for each in caplog.records for fate in fates if fate in each.getMessage()]
+    assert ", ".join(logged) == case.logged
+    if not is_block and case.raised not in (None, JobLost):  # a worker has no caller to raise it to
+        assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [case.raised]
