@@ -186,6 +186,7 @@ nav:
           - reference/api/testing.md
           - reference/api/integrations.md
       - reference/callbacks.md
+      - reference/queues.md
       - reference/errors.md
       - reference/logs.md
       - reference/troubleshooting.md
