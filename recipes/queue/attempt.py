@@ -99,7 +99,7 @@ class Attempt:
         self._timed_out = True
         self._hold.mark_lost()
         if self.job.state is LeaseState.RELEASED:
-            logger.warning("the handler of %s exceeded its visibility_timeout after ack() or nack()", self._claim.name)
+            logger.warning("the handler of %s exceeded its visibility_timeout after ack() or nack()", self._claim.label)
             self.job._end_block()
             self.close(stored=False)
         else:
@@ -131,7 +131,7 @@ class Attempt:
         try:
             self.settlement = self._claim.outcome(error)
         except BaseException as problem:  # such as a backoff function that calls `sys.exit`
-            logger.exception("the outcome of %s could not be decided", self._claim.name)
+            logger.exception("the outcome of %s could not be decided", self._claim.label)
             reason = f"deciding the outcome raised {type(problem).__name__}"
             self.settlement = self._claim.nack(reason, default_delay(self.job.attempts))
         self._changed()
@@ -154,4 +154,4 @@ class Attempt:
         interrupted = is_interruption(error)
         if self.job.state is not LeaseState.LOST or not (interrupted or isinstance(error, JobLost)):
             level, what = (logging.WARNING, "was interrupted") if interrupted else (logging.ERROR, "failed")
-            logger.log(level, "the handler of %s %s", self._claim.name, what, exc_info=error)
+            logger.log(level, "the handler of %s %s", self._claim.label, what, exc_info=error)
