@@ -21,6 +21,8 @@ try:
 except ImportError as error:
     raise UsageError("creating certificates requires cryptography; install coord with its 'tls' extra") from error
 
+REPLACE_KEYS: Final = 'follow "Replace all keys" in the guide "Maintaining a secure cluster"'
+
 _CA_LIFETIME: Final = timedelta(days=3650)
 _LIFETIME: Final = timedelta(days=1825)
 _CLOCK_SKEW: Final = timedelta(hours=1)
@@ -77,15 +79,20 @@ def renew(ca: Path, owner: Path) -> datetime:
     try:
         old.verify_directly_issued_by(issuer)
     except (ValueError, InvalidSignature) as error:
-        raise UsageError(f"{owner}.crt was not issued by {ca}.crt") from error
+        raise UsageError(f"{owner}.crt was not issued by {ca}.crt; to change the CA, {REPLACE_KEYS}") from error
     return _sign(ca, owner, old.subject, old.public_key(), [each.value for each in old.extensions])
+
+
+def valid_until(owner: Path) -> datetime:
+    """Return the expiry time of a certificate."""
+    return _read_certificate(owner).not_valid_after_utc
 
 
 def _sign(ca: Path, owner: Path, subject: x509.Name, key: Any, extensions: Iterable[x509.ExtensionType]) -> datetime:
     issuer, now = _read_certificate(ca), datetime.now(UTC)
     expiry = min(now + _LIFETIME, issuer.not_valid_after_utc)  # so that the warnings about expiry cover the CA too
     if expiry < now:
-        raise UsageError(f"{ca}.crt has expired")
+        raise UsageError(f"{ca}.crt has expired; {REPLACE_KEYS}")
     builder = x509.CertificateBuilder(
         issuer.subject, subject, key, x509.random_serial_number(), now - _CLOCK_SKEW, expiry
     )

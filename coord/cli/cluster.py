@@ -7,20 +7,23 @@ import signal
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
+from click.core import ParameterSource
 
-import coord
-from coord._client.user_folder import UserFolder
-from coord._core.model import Access, Permission
-from coord._core.ops import span
+from coord._client import address
+from coord._client.user_folder import SCHEME, UserFolder
 from coord._core.waiting import Mailbox
-from coord.cli import output
+from coord.cli import cluster_admin, output
 from coord.cli.options import Options
-from coord.cli.parsing import Group
-from coord.errors import Unavailable, UsageError
+from coord.cli.parsing import Group, confirm, yes_option
+from coord.errors import CallTimeout, Unavailable, UsageError
 from coord.server.run.local_cluster import LocalCluster
+
+if TYPE_CHECKING:
+    from coord import Client
+    from coord.cli.cluster_folder import ClusterFolder, Member
 
 _POLL_SECONDS: Final = 0.2
 
@@ -73,11 +76,13 @@ def _show_start(folder: Path, host: str, file: PurePosixPath) -> None:
 @_folder_argument
 @click.argument("name", help="Name of the user and of its role.")
 @click.option("--prefix", required=True, help="The keys that the user may read and write. It must end in a slash.")
+@yes_option
 @click.pass_obj
-def add_user(options: Options, folder: Path, name: str, prefix: str) -> None:
+def add_user(options: Options, folder: Path, name: str, prefix: str, yes: bool) -> None:
     """Give an application a certificate and access to one prefix.
 
-    The cluster must be running. The first call enables authentication.
+    The cluster must be running. The first call enables authentication, and requires all members to be voters.
+    Pass --endpoints to reach the cluster at another address, such as a forwarded port.
     """
     from coord.cli.cluster_folder import ClusterFolder
 
@@ -85,30 +90,39 @@ def add_user(options: Options, folder: Path, name: str, prefix: str) -> None:
         raise UsageError(f"--prefix must end in a slash, or {prefix!r} would also cover {prefix + '2/'!r}")
     cluster = ClusterFolder.open(folder)
     cluster.check_user(name)
-    with coord.connect(cluster.url("root"), timeout=options.timeout) as client:
-        _add_to_server(client, name, prefix)
-    # Only now, because any certificate has full access while authentication is disabled.
+    applications = cluster.applications()
+    for other, taken in applications.items():
+        if other != name and (prefix.startswith(taken) or taken.startswith(prefix)):
+            output.problem(f"Warning: {prefix!r} overlaps {taken!r}, so {name} and {other} share keys")
+    client = _connect(options, cluster)
+    if not cluster_admin.has_authentication(client):
+        cluster_admin.check_voters(client, list(cluster.members()))
+        if applications:
+            output.problem(
+                f"Warning: authentication is disabled, although {folder} has applications: {', '.join(applications)}. "
+                "The cluster is new or has lost its users. Check that it has your data, and add each application again."
+            )
+            confirm("Open this cluster to applications?", yes=yes)
+    cluster_admin.add_user(client, name, prefix)
+    # Only now, because on etcd any certificate has full access while authentication is disabled.
     cluster.write_user(name, UserFolder.read(cluster.url("root")).endpoints.split(","), prefix)
     output.line(f"User {name} may read and write {prefix}")
     output.line(f"Copy {folder / name} to the application's host, and set its path there:")
     output.line(f"  export COORD_ENDPOINTS=file:///run/secrets/{name}")
 
 
-def _add_to_server(client: coord.Client, name: str, prefix: str) -> None:
-    auth = client.auth
-    users, roles = auth.users(), auth.roles()
-    if name in users and set(auth.user_roles(name)) - {name}:
-        raise UsageError(f"the user {name} already exists with other roles")
-    if name in roles and set(auth.permissions(name)) - {Permission(Access.READWRITE, *span(prefix, prefix=True))}:
-        raise UsageError(f"the role {name} already exists with other permissions")
-    for each in ("root", name):
-        if each not in roles:
-            auth.add_role(each)
-        if each not in users:
-            auth.add_user(each)
-        auth.grant_role(each, each)
-    auth.grant(name, prefix, prefix=True)
-    auth.enable()
+def _connect(options: Options, cluster: ClusterFolder, avoid: Member | None = None) -> Client:
+    """Connect as root, until the command ends."""
+    context, root = click.get_current_context(), UserFolder.read(cluster.url("root"))
+    endpoints = root.endpoints
+    # Not COORD_ENDPOINTS, which may be set for another cluster.
+    if options.endpoints and context.find_root().get_parameter_source("endpoints") is ParameterSource.COMMANDLINE:
+        endpoints = options.endpoints if "://" in options.endpoints else f"https://{options.endpoints}"
+    if endpoints.startswith(SCHEME):
+        endpoints = UserFolder.read(endpoints).endpoints
+    urls = [each.url for each in address.parse(endpoints).endpoints]
+    preferred = [url for url in urls if avoid is None or url != str(avoid.url)]
+    return context.with_resource(cluster_admin.connect(preferred or urls, root.tls, options.timeout))
 
 
 @app.command(example="coord cluster add-member prod d=d.example.com")
@@ -119,14 +133,65 @@ def _add_to_server(client: coord.Client, name: str, prefix: str) -> None:
 def add_member(folder: Path, member: str, config_dir: PurePosixPath, data_dir: PurePosixPath) -> None:
     """Create the certificate and configuration of another member.
 
-    This works offline. The member joins the cluster when it is started.
+    This works offline, and updates the files of all members and users. The member joins the cluster when it is
+    started.
     """
     from coord.cli.cluster_folder import ClusterFolder, Directories, Member
 
-    parsed = Member.parse(member)
-    file = ClusterFolder.open(folder).add_member(parsed, Directories(config_dir, data_dir))
+    cluster, parsed = ClusterFolder.open(folder), Member.parse(member)
+    file = cluster.add_member(parsed, Directories(config_dir, data_dir))
     _show_start(folder / parsed.name, parsed.url.host, file)
-    output.line("Each user's client.json now lists the new member. Copy it to the application before its next start.")
+    _show_updates(cluster)
+
+
+@app.command(example="coord cluster remove-member prod c --yes")
+@_folder_argument
+@click.argument("name", help="Name of the member.")
+@yes_option
+@click.pass_obj
+def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
+    """Remove a member from the cluster and from the files, and delete its key.
+
+    Without a quorum, it asks for confirmation and changes only the files, which prepares a restore or a recovery.
+    Pass --endpoints to reach the cluster at another address.
+    """
+    from coord.cli.cluster_folder import ClusterFolder
+
+    cluster = ClusterFolder.open(folder)
+    members = cluster.members()
+    member = members.pop(name, None)
+    if not members:
+        raise UsageError(f"{folder} must keep at least one member")
+    try:
+        client = _connect(options, cluster, avoid=member)  # it may shut down before it responds
+        listed = client.members()
+    except (CallTimeout, Unavailable) as error:
+        if member is None:
+            raise UsageError(f"{folder} has no member named {name}, and no quorum is reachable: {error}") from error
+        output.problem(f"Warning: no quorum is reachable: {error}")
+        confirm(f"Remove {name} only from the files, for a restore or a recovery?", yes=yes)
+        output.line(f"The cluster still counts {name}. If it regains its quorum, repeat this command.")
+    else:
+        # A member from `coord member add` has no name until it starts.
+        found = [each for each in listed if each.name == name or (member and str(member.peer_url) in each.peer_urls)]
+        if not found and member is None:
+            raise UsageError(f"neither {folder} nor the cluster has a member named {name}")
+        if len(found) > 1:
+            raise UsageError(f"several members have the name or address of {name}; use `coord member remove ID` first")
+        left = client.maintenance.remove_member(found[0].id) if found else listed
+        output.line(f"The voters are now {', '.join(sorted(each.name for each in left if not each.learner))}.")
+    if member is not None:
+        cluster.remove_member(member)
+    output.line(
+        f"Disable the service of {name}, as with `systemctl disable --now coord`, and delete its keys and data."
+    )
+    _show_updates(cluster)
+
+
+def _show_updates(cluster: ClusterFolder) -> None:
+    output.line("These files list the members. Copy each over the old one; it is read at the next start:")
+    for file in cluster.member_lists():
+        output.line(f"  {file}")
 
 
 @app.command(example="coord cluster renew prod")
@@ -136,11 +201,14 @@ def renew(folder: Path) -> None:
 
     This works offline. The keys stay the same, and the old certificates remain valid until they expire.
     """
+    from coord.cli.certificates import REPLACE_KEYS
     from coord.cli.cluster_folder import ClusterFolder
 
-    for file, expiry in ClusterFolder.open(folder).renew():
+    cluster = ClusterFolder.open(folder)
+    for file, expiry in cluster.renew():
         output.line(f"{file} is valid until {expiry:%Y-%m-%d}")
     output.line("Copy each tls.crt over the old one. Members and applications load it without a restart.")
+    output.line(f"No certificate outlives the CAs. Before {cluster.expiry():%Y-%m-%d}, {REPLACE_KEYS}.")
 
 
 @app.command(example="coord cluster start --size 3 --port 2379")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -18,10 +19,10 @@ from typing import Any, Final
 import yaml
 
 from coord._client import address
-from coord._client.user_folder import SETTINGS_FILE, UserFolder
+from coord._client.user_folder import SETTINGS_FILE
 from coord._system.files import sync_directory
 from coord.cli import certificates
-from coord.cli.certificates import write_private
+from coord.cli.certificates import REPLACE_KEYS, write_private
 from coord.errors import UsageError
 from coord.server.config.urls import Url, parse_url
 
@@ -61,6 +62,12 @@ class Member:
         """Whether both are known to run on the same machine."""
         return self.url.host == other.url.host or (self.url.is_local and other.url.is_local)
 
+    def shares_port(self, other: Member) -> bool:
+        """Whether both would listen on the same address and port."""
+        hosts = {self.url.host, other.url.host}
+        is_same = len(hosts) == 1 or hosts in ({"localhost", "127.0.0.1"}, {"localhost", "::1"})
+        return is_same and abs(self.url.port - other.url.port) < 3
+
 
 @dataclass(frozen=True, slots=True)
 class Directories:
@@ -90,25 +97,52 @@ class ClusterFolder:
         """Create the folder of a new cluster. Return the path that each member's server.yaml must have on its host."""
         if len(members) < _MIN_MEMBERS:
             raise UsageError("a cluster needs at least three members, so that it survives the loss of one")
-        if path.exists():
-            raise UsageError(f"{path} already exists")
-        with tempfile.TemporaryDirectory(prefix=f".{path.name}-", dir=path.parent) as temporary:
+        exists = path.exists()
+        if exists and any(path.iterdir()):
+            raise UsageError(f"{path} already exists and is not empty")
+        if not path.parent.is_dir():
+            raise UsageError(f"the folder {path.parent} does not exist")
+        parent = path if exists else path.parent
+        with tempfile.TemporaryDirectory(prefix=f".{path.name}-", dir=parent) as temporary:
             folder = cls(Path(temporary, "cluster"))
             certificates.create_ca(folder._members_ca)
             certificates.create_ca(folder._users_ca)
             folder.write_user("root", [str(each.url) for each in members], "")
-            files = []
             for member in members:
                 folder._check_member(member)
-                files.append(folder._write_member(member, members, directories))
-            folder.path.chmod(0o700)
-            folder.path.rename(path)
-        sync_directory(path.parent)
-        return files
+                folder._write_member(member, members, directories)
+            if exists:  # it may be a mount point or the working directory, which cannot be replaced
+                for name in ("root", *(each.name for each in members), "ca"):
+                    (folder.path / name).rename(path / name)
+            else:
+                folder.path.chmod(0o700)
+                folder.path.rename(path)
+        sync_directory(parent)
+        return [cls(path)._path_on_host(each.name) for each in members]
 
     def url(self, user: str) -> str:
         """Return the URL with which a user connects."""
         return (self.path / user).absolute().as_uri()
+
+    def members(self) -> dict[str, Member]:
+        """Return the members by name."""
+        return {
+            name: Member(name, parse_url(self._read_server(name)["advertise-client-urls"]))
+            for name in self._names_with(_SERVER_FILE)
+        }
+
+    def applications(self) -> dict[str, str]:
+        """Return the prefix of each user other than root."""
+        names = [name for name in self._names_with(SETTINGS_FILE) if name != "root"]
+        return {name: self._read_client(name)["namespace"] for name in names}
+
+    def member_lists(self) -> list[Path]:
+        """Return the files that list the members."""
+        return [self.path / name / file for file in (_SERVER_FILE, SETTINGS_FILE) for name in self._names_with(file)]
+
+    def expiry(self) -> datetime:
+        """Return the time at which the first CA expires."""
+        return min(map(certificates.valid_until, (self._members_ca, self._users_ca)))
 
     def check_user(self, name: str) -> None:
         """Raise `UsageError` unless the name is free, or already belongs to an application."""
@@ -116,26 +150,43 @@ class ClusterFolder:
 
     def write_user(self, name: str, endpoints: Sequence[str], namespace: str) -> None:
         """Write a user's subfolder."""
-        self._write_settings(name, endpoints, namespace)
+        self._write_client(name, {"endpoints": endpoints, "namespace": namespace})
         self._copy_ca(self._members_ca, self.path / name / "ca.crt")
         certificates.issue(self._users_ca, self.path / name / "tls", name)
 
     def add_member(self, member: Member, directories: Directories) -> PurePosixPath:
-        """Write the subfolder of a member that joins, and add it to every user's endpoints. See `create`."""
-        self._check_member(member)
-        others = self._members()
-        if not others:
+        """Write a member's subfolder, unless it exists, and list the member in all files. See `create`."""
+        members = self.members()
+        if not members:
             raise UsageError(f"{self.path} has no folder of a member to join")
+        if members.get(member.name) != member:
+            self._check_member(member)
+            self._write_member(member, [*members.values(), member], directories)
+        self._update_servers(self._names_with(_SERVER_FILE))
         for name in self._names_with(SETTINGS_FILE):
-            user = UserFolder.read(self.url(name))
-            endpoints = dict.fromkeys([*user.endpoints.split(","), str(member.url)])
-            self._write_settings(name, list(endpoints), user.namespace.decode())
-        joining = {"join": ",".join(str(each.peer_url) for each in others), "initial-cluster-state": "existing"}
-        return self._write_member(member, [*others, member], directories, **joining)
+            user = self._read_client(name)
+            self._write_client(name, user | {"endpoints": list(dict.fromkeys([*user["endpoints"], str(member.url)]))})
+        return self._path_on_host(member.name)
+
+    def remove_member(self, member: Member) -> None:
+        """Remove a member from all files, and delete its subfolder."""
+        others = {name: str(each.url) for name, each in self.members().items() if each != member}
+        self._update_servers(list(others))
+        for name in self._names_with(SETTINGS_FILE):
+            user = self._read_client(name)
+            endpoints = [url for url in user["endpoints"] if url != str(member.url)]
+            self._write_client(name, user | {"endpoints": endpoints or list(others.values())})
+        for file in ("tls.crt", "tls.key"):  # before server.yaml, without which a second attempt finds no member
+            (self.path / member.name / file).unlink(missing_ok=True)
+        shutil.rmtree(self.path / member.name)
+        sync_directory(self.path)
 
     def renew(self) -> Iterator[tuple[Path, datetime]]:
         """Renew the certificates of all members and users. Yield each file and its new expiry time."""
         members = self._names_with(_SERVER_FILE)
+        for name in members:
+            self._check_copy(self._members_ca, self.path / name / "ca.crt")
+            self._check_copy(self._users_ca, self.path / name / "users-ca.crt")
         for name in self._names_with("tls.crt"):
             ca = self._members_ca if name in members else self._users_ca
             yield self.path / name / "tls.crt", certificates.renew(ca, self.path / name / "tls")
@@ -144,15 +195,41 @@ class ClusterFolder:
         # Not glob(), which skips a folder that was given to the server's user, so that it would not be renewed.
         return sorted(each.name for each in self.path.iterdir() if each.is_dir() and each / file in each.iterdir())
 
-    def _members(self) -> list[Member]:
-        found = []
-        for name in self._names_with(_SERVER_FILE):
-            file = self.path / name / _SERVER_FILE
-            try:
-                found.append(Member(name, parse_url(yaml.safe_load(file.read_bytes())["advertise-client-urls"])))
-            except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
-                raise UsageError(f"{file} must have one URL in advertise-client-urls") from error
-        return found
+    def _read_server(self, name: str) -> dict[str, Any]:
+        file = self.path / name / _SERVER_FILE
+        try:
+            settings: dict[str, Any] = yaml.safe_load(file.read_bytes())
+            parse_url(settings["advertise-client-urls"])
+            parse_url(settings["initial-advertise-peer-urls"])
+        except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
+            raise UsageError(
+                f"{file} must have one URL in advertise-client-urls, and one in initial-advertise-peer-urls"
+            ) from error
+        return settings
+
+    def _read_client(self, name: str) -> dict[str, Any]:
+        # Not UserFolder.read, which refuses the folder of an interrupted add-user.
+        file = self.path / name / SETTINGS_FILE
+        try:
+            settings = json.loads(file.read_bytes())
+            return {**settings, "endpoints": list(settings["endpoints"]), "namespace": str(settings["namespace"])}
+        except (KeyError, TypeError, ValueError) as error:
+            raise UsageError(f"{file} must be JSON with endpoints and a namespace") from error
+
+    def _path_on_host(self, name: str) -> PurePosixPath:
+        return PurePosixPath(self._read_server(name)["peer-transport-security"]["key-file"]).with_name(_SERVER_FILE)
+
+    def _update_servers(self, names: Sequence[str]) -> None:
+        """Give these members the same list, so that they can found a cluster after a restore on any of them."""
+        servers = {name: self._read_server(name) for name in names}
+        listed = ",".join(f"{name}={each['initial-advertise-peer-urls']}" for name, each in servers.items())
+        for name, settings in servers.items():
+            settings["initial-cluster"] = listed
+            # Files from 1.0.0 lack the first setting, and either of the others would block that founding.
+            settings.setdefault("require-auth", True)
+            settings.pop("join", None)
+            settings.pop("initial-cluster-state", None)
+            self._write_server(name, settings)
 
     def _check_name(self, name: str, taken_by: Sequence[str]) -> None:
         if not _NAME.fullmatch(name):
@@ -164,20 +241,24 @@ class ClusterFolder:
 
     def _check_member(self, member: Member) -> None:
         self._check_name(member.name, taken_by=[_SERVER_FILE, SETTINGS_FILE])
-        for other in self._members():
-            if other.url.host == member.url.host and abs(other.url.port - member.url.port) < 3:
+        for other in self.members().values():
+            if member.shares_port(other):
                 raise UsageError(
                     f"{other.name} and {member.name} share a host, and each uses three consecutive ports; "
                     "give them ports such as HOST:2379 and HOST:2389"
                 )
 
-    def _write_settings(self, user: str, endpoints: Sequence[str], namespace: str) -> None:
-        text = json.dumps({"endpoints": endpoints, "namespace": namespace}, indent=2)
-        write_private(self.path / user / SETTINGS_FILE, f"{text}\n".encode())
+    def _check_copy(self, ca: Path, copy: Path) -> None:
+        if ca.with_suffix(".crt").read_bytes() not in copy.read_bytes():
+            raise UsageError(f"{copy} does not contain {ca}.crt; to change the CA, {REPLACE_KEYS}")
 
-    def _write_member(
-        self, member: Member, members: Sequence[Member], directories: Directories, **more: str
-    ) -> PurePosixPath:
+    def _write_client(self, name: str, settings: dict[str, Any]) -> None:
+        write_private(self.path / name / SETTINGS_FILE, f"{json.dumps(settings, indent=2)}\n".encode())
+
+    def _write_server(self, name: str, settings: dict[str, Any]) -> None:
+        write_private(self.path / name / _SERVER_FILE, yaml.safe_dump(settings, sort_keys=False).encode())
+
+    def _write_member(self, member: Member, members: Sequence[Member], directories: Directories) -> None:
         folder = self.path / member.name
         # The peer port checks the caller's address. Debian resolves a host's own name to 127.0.1.1, so members on that
         # host call each other from 127.0.0.1.
@@ -189,9 +270,7 @@ class ClusterFolder:
             own = Directories(directories.config / member.name, directories.data / f"data-{member.name}")
         else:
             own = Directories(directories.config, directories.data / "data")
-        text = yaml.safe_dump(_server_settings(member, members, own) | more, sort_keys=False)
-        write_private(folder / _SERVER_FILE, text.encode())
-        return own.config / _SERVER_FILE
+        self._write_server(member.name, _server_settings(member, members, own))
 
     def _copy_ca(self, ca: Path, target: Path) -> None:
         write_private(target, ca.with_suffix(".crt").read_bytes())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import stat
 import sys
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,11 @@ from cryptography import x509
 import coord
 from coord.cli import certificates, cluster_folder
 from coord.errors import UsageError
-from coord.server.config.file import from_file
-from coord.server.config.flags import build
 from tests.cli.test_main import run
 
 MEMBERS = ("a=a.test", "b=192.0.2.2:3379", "c=[2001:db8::3]")
+UNREACHABLE = ("a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21")
+REMOVE = "remove-member prod c --command-timeout=0.05"
 
 
 @pytest.fixture(autouse=True)
@@ -46,6 +47,11 @@ def test_init_accepts_names_and_addresses(capsys):
     assert {settings(name)["data-dir"] for name in "abc"} == {"/var/lib/coord/data"}
     if sys.platform != "win32":
         assert {stat.S_IMODE(each.stat().st_mode) for each in Path().rglob("*")} == {0o600, 0o700}
+
+
+def test_init_fills_an_empty_folder(capsys):
+    assert run(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
+    assert sorted(each.name for each in Path().iterdir()) == ["a", "b", "c", "ca", "root"]
 
 
 def test_members_on_one_host_share_no_directory_or_port(capsys):
@@ -91,6 +97,10 @@ def test_a_refused_init_leaves_nothing(capsys, third, message):
     ("words", "message"),
     [
         ("init prod x=x y=y z=z", "already exists"),
+        ("init missing/prod x=x y=y z=z", "the folder missing does not exist"),
+        ("add-member prod d=localhost:1", "share a host"),
+        (REMOVE, "confirm with --yes"),
+        ("remove-member prod root --yes --command-timeout=0.05", "no member named root"),
         ("add-member prod a=h", "already has"),
         ("add-member prod/a d=h", "members.key is missing"),
         ("add-user prod a --prefix a/", "already has"),
@@ -101,16 +111,30 @@ def test_a_refused_init_leaves_nothing(capsys, third, message):
     ],
 )
 def test_a_refused_command_changes_nothing(capsys, words, message):
-    run(capsys, "cluster", "init", "prod", "a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21")
+    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
     before = files()
     code, _, err = run(capsys, "cluster", *words.split())
     assert (code, message in err, files()) == (2, True, before), err
 
 
-@pytest.mark.parametrize("command", ["init prod a=a b=b c=c", "add-member prod d=d", "renew prod"])
-def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command):
+def assert_all_files_list(names: str) -> None:
+    servers = [settings(name) for name in names]
+    assert sorted(each.name for each in Path("prod").glob("?")) == list(names)
+    listed = ",".join(f"{each['name']}={each['initial-advertise-peer-urls']}" for each in servers)
+    for each in servers:
+        assert (each["initial-cluster"], each["require-auth"]) == (listed, True)
+        assert not each.keys() & {"join", "initial-cluster-state"}
+    endpoints = json.loads(Path("prod/root/client.json").read_text())["endpoints"]
+    assert endpoints == [each["advertise-client-urls"] for each in servers]
+
+
+CHANGES = [("add-member prod d=d", "abcd"), (f"add-member prod {UNREACHABLE[0]}", "abc"), (f"{REMOVE} --yes", "ab")]
+
+
+@pytest.mark.parametrize(("command", "names"), [("init prod a=a b=b c=c", "abc"), ("renew prod", "abc"), *CHANGES])
+def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command, names):
     if not command.startswith("init"):
-        run(capsys, "cluster", "init", "prod", *MEMBERS)
+        run(capsys, "cluster", "init", "prod", *UNREACHABLE)
     write, allowed = certificates.write_private, 0
 
     def write_or_interrupt(path: Path, content: bytes) -> None:
@@ -122,20 +146,43 @@ def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monke
     monkeypatch.setattr(certificates, "write_private", write_or_interrupt)
     monkeypatch.setattr(cluster_folder, "write_private", write_or_interrupt)
     for allowed in range(30):  # noqa: B007 - the function above reads it
-        keys = files("*.key")
+        keys = {path: key for path, key in files("*.key").items() if path.parent.name in (*names, "ca", "root")}
         code, _, err = run(capsys, "cluster", *command.split())
         assert keys.items() <= files("*.key").items()
         if code == 0:
+            assert_all_files_list(names)
             return
         assert code == 130, err
     pytest.fail("it never finished")
 
 
-def test_an_added_member_can_only_join(capsys):
+@pytest.mark.parametrize(("command", "names"), CHANGES)
+def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys, command, names):
+    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    old = settings("b") | {"join": "https://127.0.0.1:2", "initial-cluster-state": "existing", "backup-dir": "/backups"}
+    del old["require-auth"]
+    Path("prod/b/server.yaml").write_text(yaml.safe_dump(old))
+    code, out, _ = run(capsys, "cluster", *command.split())
+    assert_all_files_list(names)
+    assert (code, settings("b")["backup-dir"]) == (0, "/backups")
+    assert all(str(path) in out for path in (*files("server.yaml"), *files("client.json")))
+
+
+def test_the_last_member_cannot_be_removed(capsys):
+    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    remove = ("--command-timeout=0.05", "cluster", "remove-member", "--yes", "prod")
+    assert [run(capsys, *remove, name)[0] for name in "abc"] == [0, 0, 2]
+    assert_all_files_list("c")
+
+
+@pytest.mark.parametrize("ca", ["members", "users"])
+def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, ca):
     run(capsys, "cluster", "init", "prod", *MEMBERS)
-    run(capsys, "cluster", "add-member", "prod", "d=d.test")
-    assert [build(from_file(f"prod/{name}/server.yaml")).may_found for name in "ad"] == [True, False]
-    assert json.loads(Path("prod/root/client.json").read_text())["endpoints"][3:] == ["https://d.test:2379"]
+    monkeypatch.setattr(certificates, "_CA_LIFETIME", timedelta(days=9000))
+    certificates.create_ca(Path("prod/ca", ca))  # with the same key
+    before = files()
+    code, _, err = run(capsys, "cluster", "renew", "prod")
+    assert (code, "Replace all keys" in err, files()) == (2, True, before)
 
 
 def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch):

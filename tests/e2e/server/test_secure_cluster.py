@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import doctest
+import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -14,6 +16,7 @@ import pytest
 from starlette.testclient import TestClient
 
 import coord
+from coord._client.user_folder import UserFolder
 from coord.cli.main import app
 from coord.console import Console
 from coord.errors import PermissionDenied, UsageError
@@ -27,6 +30,7 @@ from tests.support.waiting import PATIENCE
 pytestmark = pytest.mark.process
 
 TIMEOUT = f"--command-timeout={PATIENCE}"
+NETWORK = f"127.{os.getpid() // 256 % 255 + 1}.{os.getpid() % 256}"
 
 
 def warns_of_authentication(url: str) -> bool:
@@ -38,8 +42,8 @@ def warns_of_authentication(url: str) -> bool:
 def prod(server_kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder of a running cluster with the user shop."""
     home = tmp_path_factory.mktemp("secure")
-    folder, network = home / "prod", f"127.{os.getpid() // 256 % 255 + 1}.{os.getpid() % 256}"
-    members = [f"{name}={network}.{number}:12379" for number, name in enumerate("abc", 1)]
+    folder = home / "prod"
+    members = [f"{name}={NETWORK}.{number}:12379" for number, name in enumerate("abc", 1)]
     options = [f"--config-dir={folder}", f"--data-dir={home}"]
     app.main(["cluster", "init", str(folder), *members, *options], standalone_mode=False)
     with ExitStack() as stack:
@@ -96,6 +100,50 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
     assert add("admin", "a/") == (2, "Error: the user admin already exists with other roles\n")
     assert (prod / "shop/tls.key").read_bytes() == key
     assert not (prod / "admin").exists()
+
+
+def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name, prefix, overlaps in (("middle", "x/y/", 0), ("inner", "x/y/z/", 1), ("outer", "x/", 2)):
+        code, _, err = run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
+        assert (code, err.count("overlaps")) == (0, overlaps), err
+
+
+def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Path, capsys, monkeypatch) -> None:
+    copy = shutil.copytree(prod, tmp_path / "prod")
+    add = (TIMEOUT, "cluster", "add-user", str(copy), "shop", "--prefix=shop/")
+    monkeypatch.setenv("COORD_ENDPOINTS", "http://127.0.0.1:1")
+    assert run(capsys, *add)[0] == 0
+    reachable = json.loads((prod / "root/client.json").read_text())["endpoints"][0]
+    (copy / "root/client.json").write_text(json.dumps({"endpoints": ["https://127.0.0.1:1"], "namespace": ""}))
+    assert run(capsys, *add, f"--endpoints={reachable}")[0] == 0
+    assert reachable not in (copy / "shop/client.json").read_text()
+
+
+def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: str, tmp_path: Path, capsys) -> None:
+    def cluster(verb: str, *words: str) -> tuple[int, str]:
+        code, _, err = run(capsys, TIMEOUT, "cluster", verb, str(copy), *words)
+        return code, err
+
+    def assert_refused(reason: str, *options: str) -> None:
+        code, err = cluster("add-user", "bank", "--prefix=bank/", *options)
+        assert (code, reason in err, (copy / "bank").exists(), stray.auth.users()) == (2, True, False, ()), err
+
+    copy, root = shutil.copytree(prod, tmp_path / "prod"), UserFolder.read((prod / "root").as_uri())
+    host = f"{NETWORK}.4:12379"
+    cluster("add-member", f"d={host}", f"--config-dir={copy}", f"--data-dir={tmp_path}")
+    alone = tmp_path / "alone.yaml"
+    alone.write_text(re.sub(r"(?<=initial-cluster: ).*,", "", (copy / "d/server.yaml").read_text()))
+    with (
+        Actor(*command(server_kind), f"--config-file={alone}"),
+        coord.connect(f"https://{host}", tls=root.tls, timeout=60) as stray,
+    ):
+        stray.get("ready")
+        assert_refused("different clusters", "--yes")
+        assert_refused("not voters: a, b, c", "--yes", f"--endpoints={host}")
+        for name in "abc":
+            assert cluster("remove-member", name, f"--endpoints={host}") == (0, "")
+        assert_refused("is new or has lost its users")
+        assert cluster("add-user", "bank", "--prefix=bank/", "--yes")[0] == 0
 
 
 def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
