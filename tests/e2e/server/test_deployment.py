@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 
 import pytest
@@ -198,22 +198,42 @@ def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(h
 class StatefulSet:
     """Runs kubernetes.yaml as Kubernetes would."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, namespace: str = "shop") -> None:
         documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
         self.specs = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in documents}
         self.spec = self.specs["StatefulSet", "coord"]
         self.pod = self.spec["template"]["spec"]
         [self.container] = self.pod["containers"]
-        self.host = host
+        self.host, self.namespace = host, namespace
+
+    def kustomize(self) -> None:
+        """Apply the patch in kustomization.yaml, and fill its volume from the Secrets."""
+        [patch] = yaml.safe_load((DEPLOY / "kustomization.yaml").read_text())["patches"]
+        for step in yaml.safe_load(patch["patch"]):
+            *parents, last = step["path"].removeprefix("/spec/").split("/")
+            target = reduce(lambda node, key: node[int(key) if key.isdigit() else key], parents, self.spec)
+            if last == "-":
+                target.append(step["value"])
+            else:
+                target[last] = step["value"]
+        [volume] = self.pod["volumes"]
+        for secret in (each["secret"] for each in volume["projected"]["sources"]):
+            for item in secret["items"]:
+                file = self.host.volume(volume["name"]) / item["path"]
+                file.parent.mkdir(exist_ok=True)
+                shutil.copy(self.host.volume(secret["name"]) / item["key"], file)
 
     def start(self, number: int) -> Container:
         name, variables = f"coord-{number}", dict[str, str]()
-        fields = {"metadata.name": name, "metadata.namespace": "shop"}
+        fields = {"metadata.name": name, "metadata.namespace": self.namespace}
         for each in self.container["env"]:
             value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
             variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
-        mounts = {each["mountPath"]: self.host.volume(each["name"] + name) for each in self.container["volumeMounts"]}
-        domain = f"{name}.{self.spec['serviceName']}.shop.svc.cluster.local"
+        mounts = {}
+        for each in self.container["volumeMounts"]:
+            own = f"/{variables[each['subPathExpr'].strip('$()')]}" if "subPathExpr" in each else name
+            mounts[each["mountPath"]] = self.host.volume(each["name"] + own)
+        domain = f"{name}.{self.spec['serviceName']}.{self.namespace}.svc.cluster.local"
         return self.host.start(domain, COMMAND, VARIABLES | variables, mounts, self.pod["securityContext"]["runAsUser"])
 
     def passes(self, pod: Container, kind: str) -> bool:
@@ -246,6 +266,36 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     members.wait_until_ready(members.start(1))
 
 
+KUBECTL = """
+kubectl() {  # stores each Secret and ConfigMap as a folder
+    case $2 in
+        secret) cp -r "${5#*=}" "$4" ;;
+        configmap) mkdir "$3"; cp "${4#*=}" "$3" ;;
+    esac
+}
+"""
+
+
+def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Host) -> None:
+    prelude = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60{KUBECTL}"
+    init, add_user, deploy, *_ = code_blocks("deployment.md", "A secure cluster")
+    (host.home / "deploy").symlink_to(DEPLOY)
+    assert host.succeeds("sh", "-ec", prelude + init)
+    members = StatefulSet(host, "default")
+    members.kustomize()
+    pods = [members.start(number) for number in range(3)]
+    for pod in pods:
+        members.wait_until_ready(pod)
+    pods[0].run("sh", "-ec", prelude + add_user + deploy).check_returncode()  # where a forwarded port ends
+
+    spec = yaml.safe_load((DEPLOY / "kubernetes-app.yaml").read_text())["spec"]["template"]["spec"]
+    [app], [user, code] = spec["containers"], spec["volumes"]
+    sources = {user["name"]: user["secret"]["secretName"], code["name"]: code["configMap"]["name"]}
+    mounts = {each["mountPath"]: host.volume(sources[each["name"]]) for each in app["volumeMounts"]}
+    variables = VARIABLES | {each["name"]: each["value"] for each in app["env"]}
+    host.start("shop", app["command"], variables, mounts, USER).wait_for("leads and counts", PATIENCE)
+
+
 @pytest.mark.parametrize(
     ("unit", "instance"), [("coord", ""), ("coord-proxy@", "gateway"), ("coord-proxy@", "grpc-proxy")]
 )
@@ -272,7 +322,7 @@ UNITS = "systemd/coord.service systemd/coord-proxy@.service systemd/coord-consol
 LINTERS = {
     "dockerfile": "hadolint Dockerfile",
     "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml",
-    "kubernetes": "kubernetes-validate --strict kubernetes.yaml kubernetes-console.yaml",
+    "kubernetes": "kubernetes-validate --strict kubernetes.yaml kubernetes-console.yaml kubernetes-app.yaml",
     "units": f"systemd-analyze verify --recursive-errors=no {UNITS}",
     "hardening": f"systemd-analyze security --offline=yes --threshold=14 {UNITS}",
 }

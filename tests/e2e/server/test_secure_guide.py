@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.support.containers import Container, Host
+from tests.e2e.support.guides import code_blocks
 from tests.support.documents import ROOT
 from tests.support.waiting import until
 
@@ -18,6 +20,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
 PATIENCE = 90
 USER = 1000
 GUIDES = "".join((ROOT / f"docs/operations/{name}.md").read_text() for name in ("production", "secure-cluster"))
+MOVE_ASIDE, RESTORE, *_ = code_blocks("backups.md", "Restore a snapshot")
 
 APPLICATION = """
 import itertools, time
@@ -36,6 +39,33 @@ with coord.lock("stock", ttl=30) as held:
             continue
         print("wrote", flush=True)
         time.sleep(0.02)
+"""
+
+FIRST_DAY = """
+import coord
+
+with coord.connect(timeout=60) as client:
+    client.counter("visits").add(1)
+    client.config("app/").update_stored({"currency": "EUR"})
+"""
+
+VISITOR = """
+import contextlib, sys
+import coord
+
+folder, names = sys.argv[1:]
+tls = coord.Tls(*(f"{folder}/{file}" for file in ("ca.crt", "tls.crt", "tls.key")))
+with contextlib.ExitStack() as stack:
+    guards = []
+    for url in (f"file://{folder}", *(f"https://{name}.example.com:2379" for name in names)):
+        client = stack.enter_context(coord.connect(url, tls=tls, namespace="shop/", timeout=60))
+        client.get("connected")
+        guards.append(client.lock("till", ttl=60).acquire(timeout=0 if guards else 60))
+    visits = client.counter("visits").add(1)
+    with client.config("app/") as config:
+        print(config.current["currency"], "visits:", visits, "holders:", sum(map(bool, guards)))
+    guards[0].release()
+    client.get("applied")  # the last member now has all writes, so it can be the survivor
 """
 
 INTRUDER = """
@@ -72,9 +102,8 @@ with socket.create_connection((host, port)) as plain:
 
 
 def written(words: str) -> str:
-    """Return the guides' command that contains these words."""
-    [line] = [block.strip() for block in re.findall(r"```sh\n(.*?)```", GUIDES, re.S) if words in block]
-    return str(line)
+    """Return the guides' first block of commands that contains these words."""
+    return next(str(block).strip() for block in re.findall(r"```sh\n(.*?)```", GUIDES, re.S) if words in block)
 
 
 class Site:
@@ -83,6 +112,7 @@ class Site:
     def __init__(self, host: Host) -> None:
         self.host, self.home = host, host.home
         self.operator = host.start("operator", ["sleep", "infinity"], {}, {}, USER)
+        self.members: dict[str, Container] = {}
 
     def run(self, line: str, *arguments: str, on: Container | None = None) -> str:
         script = f"cd {self.home}; export ETCDCTL_COMMAND_TIMEOUT=60s; {line}"
@@ -96,18 +126,48 @@ class Site:
     def copy(self, name: str) -> Path:
         return shutil.copytree(self.home / "prod" / name, self.home / "copies" / name, dirs_exist_ok=True)
 
-    def start_member(self, name: str, disk: str = "disk") -> Container:
-        mounts = {"/etc/coord": self.copy(name), "/var/lib/coord": self.host.volume(f"{disk}-{name}")}
-        return self.host.start(f"{name}.example.com", written("coord server").split(), {}, mounts, USER)
+    def start(self, names: str, *, copy: bool = True) -> None:
+        for name in names:
+            if copy:
+                self.copy(name)
+            command = written("coord server").split()
+            mounts = {"/etc/coord": self.home / "copies" / name, "/var/lib/coord": self.host.volume(f"disk-{name}")}
+            self.members[name] = self.host.start(f"{name}.example.com", command, {}, mounts, USER)
+
+    def kill(self, names: str) -> None:
+        for name in names:
+            self.members[name].kill()
+
+    def run_on_hosts(self, names: str, script: str) -> None:
+        """Run commands as the server's user, the only one here. test_deployment_as_root.py runs them as root."""
+        script = re.sub("runuser -u coord -- | -[og] coord", "", script)
+        for name in names:
+            mounts = {"/var/lib/coord": self.host.volume(f"disk-{name}")}
+            shell = self.host.start("shell", ["sh", "-ec", f"cd {self.home}; {script}"], {}, mounts, USER)
+            assert shell.end(PATIENCE) == 0, shell.text
+
+    def start_shop(self) -> Container:
+        script = written("export COORD_ENDPOINTS") + '; exec "$@"'
+        program = ["sh", "-c", script, "sh", sys.executable, "-c", APPLICATION]
+        shop = self.host.start("shop", program, {}, {"/run/secrets/shop": self.copy("shop")}, USER)
+        shop.wait_for("wrote", PATIENCE)
+        return shop
+
+    def wait_until_ready(self, names: str) -> None:
+        for name in names:
+            self.members[name].wait_for("ready to serve client requests", PATIENCE)
+
+    def check_visit(self, names: str, number: int) -> None:
+        """Check that the application finds its data, and that a lock has one holder across these members."""
+        self.wait_until_ready(names)
+        assert self.python(VISITOR, str(self.home / "copies/shop"), names) == f"EUR visits: {number} holders: 1"
 
     def wait_for_voters(self, names: str) -> None:
         def voters() -> str:
             rows = [row.split() for row in self.run("coord --endpoints file://$PWD/prod/root member list").splitlines()]
             return "".join(sorted(row[2] if row[1] in ("leader", "voter") else "?" for row in rows[1:]))
 
-        for name in names:
-            probe = ("curl", "--silent", "--fail", "--max-time", "2", f"http://{name}.example.com:2381/readyz")
-            until(lambda probe=probe: self.host.succeeds(*probe), f"{name} is ready", PATIENCE)  # type: ignore[misc]
+        self.wait_until_ready(names)
         until(lambda: voters() == names, f"the voters are {names}", PATIENCE)
 
     def check_locked_out(self, user: str) -> None:
@@ -121,60 +181,146 @@ class Site:
             assert self.run(f"""{curl}/{path} -d '{{"key": "c2hvcC9hcHBsZXM="}}'""") == "404"
 
 
-def test_the_guides_work_as_written(tmp_path: Path) -> None:
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
     with Host(tmp_path) as host:
-        site = Site(host)
-        site.run(written("cluster init"))
-        members = {name: site.start_member(name) for name in "abc"}
+        yield Site(host)
+
+
+def check_lock_is_held(shop: Container) -> None:
+    before = shop.text.count("wrote")
+    until(lambda: shop.text.count("wrote") > before + 10 or not shop.running, "it writes", PATIENCE)
+    assert shop.running, shop.text[-2000:]
+
+
+def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
+    site.run(written("cluster init"))
+    site.start("abc")
+    site.wait_for_voters("abc")
+    site.run(written("cluster add-user"))
+    shop = site.start_shop()
+    assert shop.said("uses: b'one' 127.0.0.1:1 debug")
+
+    for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
+        assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
+    site.run(written("cluster add-user").replace("shop", "billing"))
+    site.check_locked_out("billing")
+
+    site.kill("b")
+    site.run_on_hosts("b", MOVE_ASIDE)
+    site.start("b")
+    site.wait_for_voters("abc")
+    check_lock_is_held(shop)
+
+    def serials() -> set[str]:
+        ports = (("2379", "shop"), ("2380", "a"))
+        return {site.python(HANDSHAKE, "b.example.com", *each, on=site.members["a"]) for each in ports}
+
+    old = serials()
+    site.run(written("cluster renew"))
+    for name in (*"abc", "shop"):
+        shutil.copy(site.home / "prod" / name / "tls.crt", site.home / "copies" / name)
+    assert len(old | serials()) == 2
+    for name in "ac":  # forces new connections, which use the new certificates
+        assert site.members[name].stop() == 0
+        site.start(name)
         site.wait_for_voters("abc")
-        site.run(written("cluster add-user"))
-        program = [
-            "sh",
-            "-c",
-            written("export COORD_ENDPOINTS") + '; exec "$@"',
-            "sh",
-            sys.executable,
-            "-c",
-            APPLICATION,
-        ]
-        shop = host.start("shop", program, {}, {"/run/secrets/shop": site.copy("shop")}, USER)
-        shop.wait_for("wrote", PATIENCE)
-        assert shop.said("uses: b'one' 127.0.0.1:1 debug")
+    check_lock_is_held(shop)
 
-        def check_lock_is_held() -> None:
-            before = shop.text.count("wrote")
-            until(lambda: shop.text.count("wrote") > before + 10 or not shop.running, "it writes", PATIENCE)
-            assert shop.running, shop.text[-2000:]
+    site.run(written("role delete"))
+    shop.wait_for("PermissionDenied", PATIENCE)
+    site.check_locked_out("shop")
 
-        for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
-            assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
-        site.run(written("cluster add-user").replace("shop", "billing"))
-        site.check_locked_out("billing")
 
-        members["b"].kill()
-        members["b"] = site.start_member("b", disk="empty")
-        site.wait_for_voters("abc")
-        check_lock_is_held()
+def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(site: Site) -> None:
+    migrate_from_a_single_server(site)
+    site.check_visit("abc", 2)
+    replace_the_founders_under_load(site)
+    site.check_visit("def", 3)
+    start_the_retired_hosts_empty(site)
+    site.check_visit("def", 4)
+    restore_on_an_added_member(site)
+    site.check_visit("def", 5)
+    recover_from_one_survivor(site)
+    site.check_visit("fgh", 6)
+    replace_all_keys(site)
+    site.check_visit("fgh", 7)
 
-        site.run(written("cluster add-member"))
-        members["d"] = site.start_member("d")
-        site.wait_for_voters("abcd")
 
-        def serials() -> set[str]:
-            ports = (("2379", "shop"), ("2380", "a"))
-            return {site.python(HANDSHAKE, "d.example.com", *each, on=members["a"]) for each in ports}
+def renamed(command: str, old: str, new: str) -> str:
+    """Replace the names of members, which are single letters."""
+    return re.sub(rf"\b[{old}]\b", lambda found: new[old.index(found[0])], command)
 
-        old = serials()
-        site.run(written("cluster renew"))
-        for name in (*members, "shop"):
-            shutil.copy(tmp_path / "prod" / name / "tls.crt", tmp_path / "copies" / name)
-        assert len(old | serials()) == 2
-        for name in "ac":  # forces new connections, which use the new certificates
-            assert members[name].stop() == 0
-            members[name] = site.start_member(name)
-            site.wait_for_voters("abcd")
-        check_lock_is_held()
 
-        site.run(written("user delete"))
-        shop.wait_for("PermissionDenied", PATIENCE)
-        site.check_locked_out("shop")
+def migrate_from_a_single_server(site: Site) -> None:
+    save, copy_keys, *_ = code_blocks("secure-cluster.md", "Bring existing data")
+    variables = {"ETCD_DATA_DIR": "/var/lib/coord/data", "COORD_ENDPOINTS": "http://127.0.0.1:2379"}
+    mounts = {"/var/lib/coord": site.host.volume("disk-a")}
+    single = site.host.start("a.example.com", ["coord", "server"], variables, mounts, USER)
+    site.python(FIRST_DAY, on=single)
+    site.run(save, on=single)
+    assert single.stop() == 0
+    site.run(written("cluster init"))
+    site.run_on_hosts("a", MOVE_ASIDE + RESTORE)
+    site.start("abc")
+    site.wait_until_ready("abc")
+    site.run(written("cluster add-user"))
+    site.run('COORD_ENDPOINTS=file://$PWD/prod/root python -c "$1"', copy_keys.replace("()", "(timeout=60)"))
+    site.copy("shop")
+
+
+def replace_the_founders_under_load(site: Site) -> None:
+    for name in "def":
+        site.run(renamed(written("cluster add-member"), "d", name))
+    shop = site.start_shop()
+    site.start("def")
+    site.wait_until_ready("def")
+    for name in "abc":
+        assert f"Disable the service of {name}" in site.run(renamed(written("cluster remove-member"), "a", name))
+        assert site.members[name].end(PATIENCE) == 0
+        check_lock_is_held(shop)
+    site.wait_for_voters("def")
+    shop.kill()
+
+
+def start_the_retired_hosts_empty(site: Site) -> None:
+    """They still have their first files, so they found a cluster. The application's files still list them."""
+    site.run_on_hosts("abc", "rm -r /var/lib/coord/data")
+    site.start("abc", copy=False)
+    site.wait_until_ready("abc")
+    files = "--cacert prod/shop/ca.crt --cert prod/shop/tls.crt --key prod/shop/tls.key"
+    put = f"! coord --endpoints https://a.example.com:2379 {files} --command-timeout=1 put shop/apples 0 2>&1"
+    until(lambda: "serves only root" in site.run(put), "the application is refused", PATIENCE)
+
+
+def restore_on_an_added_member(site: Site) -> None:
+    site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {written('snapshot save')}")
+    site.kill("abcdef")
+    site.run_on_hosts("def", MOVE_ASIDE)
+    site.run_on_hosts("e", RESTORE)
+    site.start("def")
+    site.copy("shop")
+
+
+def recover_from_one_survivor(site: Site) -> None:
+    site.kill("def")
+    for lost, new in ("dg", "eh"):
+        site.run(renamed(written("cluster remove-member"), "a", lost) + " --yes --command-timeout=0.1")
+        site.run(renamed(written("cluster add-member"), "d", new))
+    site.run_on_hosts("f", code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes")
+    site.start("fgh")
+    site.copy("shop")
+
+
+def replace_all_keys(site: Site) -> None:
+    show_id, create, review, add_user, *_ = code_blocks("secure-cluster.md", "Replace all keys")
+    before = site.run(show_id)
+    site.run(renamed(create, "abc", "fgh"))
+    site.kill("fgh")
+    site.start("fgh")
+    site.wait_until_ready("fgh")
+    assert site.run(show_id) == before
+    site.run(review + add_user)
+    site.copy("shop")
+    assert site.python(HANDSHAKE, "f.example.com", "2379", "../prod.old/root") == "rejected"
+    assert site.python(HANDSHAKE, "f.example.com", "2380", "../prod.old/g", on=site.members["g"]) == "rejected"
