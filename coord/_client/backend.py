@@ -21,7 +21,7 @@ from coord._client.watch_stream.machine import batch_size
 from coord._core import clock
 from coord._core.backend import Backend, Session, WatchTarget
 from coord._core.error_groups import TRANSIENT
-from coord._core.model import TxnResult, WatchBatch
+from coord._core.model import Joined, TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.watch import WatchSpec
@@ -227,6 +227,9 @@ class BackendBase(Backend):
             if isinstance(error, CallTimeout | Unavailable):
                 session.check()
             raise
+        # This comes first: after an interrupt in between, the key is not reused with an outdated `last_fence`.
+        if isinstance(result, Joined) and not ledger.accept_join(ticket, result):
+            result = Joined(0, None)
         ledger.end_claim(*tickets)
         session.check()
         return result

@@ -140,7 +140,8 @@ class Joined(NamedTuple):
     """Result of `Join`.
 
     Attributes:
-        fence: Create revision of the key, whether created by this request or an earlier one; 0 if it does not exist.
+        fence: Create revision of the key, whether created by this request or an earlier copy of it. 0 if the key does
+            not exist, or is left over from an earlier use.
         ahead: The keys that were read, newest first. None if an earlier request created the key.
     """
 

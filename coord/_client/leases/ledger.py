@@ -14,6 +14,7 @@ from functools import partial
 from coord import ops
 from coord._client.leases.renewal import LeaseSession, Phase
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
+from coord._core.model import Joined
 from coord.errors import CoordError
 from coord.ops import Compare, Delete, Txn
 
@@ -45,7 +46,8 @@ class Ledger:
     **Key reuse.** A key is normally used once, so that a late request cannot affect another call's key. Where a recipe
     allows it, a key is reused if its claims and its single deletion all got responses, since no request for it can
     still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
-    name, at 22 ns each. Without reuse, acquiring a lock would be 2 ms slower after 100,000 acquisitions.
+    name, so without reuse each acquisition would make later ones slower. Restoring etcd from a snapshot can bring back
+    an earlier use of a key, with an old fencing token; see `accept_join`.
 
     **Handover.** The key of a lock can be passed on, even to another ticket of the same ledger. From then on, a ticket
     deletes the key only if it has that ticket's value, and the key is never reused.
@@ -65,7 +67,7 @@ class Ledger:
         self.tickets: dict[bytes, Ticket] = {}
         self._deleting: dict[bytes, Ticket] = {}  # keys for the keeper to delete, including repeat deletions
         self._limited: dict[Ticket, None] = {}  # tickets with an expiry time
-        self._reusable: OrderedDict[bytes, list[bytes]] = OrderedDict()  # reusable keys, by prefix
+        self._reusable: OrderedDict[bytes, list[tuple[bytes, int]]] = OrderedDict()  # keys and last fences, by prefix
         self._collected: deque[Ticket] = deque()  # tickets whose holder was garbage collected
         self._backoff = Backoff(first=0.1, limit=2.0)
 
@@ -76,11 +78,11 @@ class Ledger:
         prefix = b"%s/%x-" % (name, session.lease)
         reusable = self._reusable.get(prefix) if again else None
         try:
-            key = reusable.pop() if reusable else None
+            key, last_fence = reusable.pop() if reusable else (None, 0)
         except IndexError:  # another thread took the last one
-            key = None
+            key, last_fence = None, 0
         key = key or b"%s%x" % (prefix, next(self._serials))
-        ticket = self.tickets[key] = Ticket(self, session, key, prefix if again else None)
+        ticket = self.tickets[key] = Ticket(self, session, key, prefix if again else None, last_fence)
         if holder is not None:
             self.hold(ticket, holder)
         return ticket
@@ -104,6 +106,17 @@ class Ledger:
         # A claim may be retried while an earlier attempt is in flight. A response to one does not settle the other.
         ticket.late_until = max(ticket.late_until, ticket.pending_until)
         ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
+
+    def accept_join(self, ticket: Ticket, joined: Joined) -> bool:
+        """Return whether this ticket created the key that its claim reports. Otherwise the key is never reused."""
+        if joined.ahead is None and ticket.last_fence:
+            first_attempt = ticket.late_until == -math.inf
+            if first_attempt or joined.fence <= ticket.last_fence:
+                ticket.reuse_prefix = None
+                return False
+        if ticket.reuse_prefix is not None:
+            ticket.last_fence = joined.fence
+        return True
 
     def end_claim(self, *tickets: Ticket) -> None:
         """Record that the last claim got a response or was definitely not applied, so it is no longer in flight."""
@@ -163,7 +176,7 @@ class Ledger:
         if late_until > -math.inf:
             self._repeat_deletion(ticket, sent, late_until)
         elif ticket.reuse_prefix is not None and not ticket.several_deletions:
-            self._allow_reuse(ticket.reuse_prefix, ticket.key)
+            self._allow_reuse(ticket.reuse_prefix, ticket)
 
     def _repeat_deletion(self, ticket: Ticket, sent: float, late_until: float) -> None:
         """Schedule another deletion, since a claim may arrive after this one.
@@ -179,14 +192,14 @@ class Ledger:
         self._deleting[ticket.id] = ticket
         self._context.poll_by(ticket.delete_at)
 
-    def _allow_reuse(self, prefix: bytes, key: bytes) -> None:
+    def _allow_reuse(self, prefix: bytes, ticket: Ticket) -> None:
         keys = self._reusable.get(prefix)
         if keys is None:
             if len(self._reusable) >= REUSE_NAMES:
                 self._reusable.popitem(last=False)
             keys = self._reusable[prefix] = []
         if len(keys) < REUSE_KEYS:
-            keys.append(key)
+            keys.append((ticket.key, ticket.last_fence))
 
     def _on_collected(self, ticket: Ticket, _reference: object) -> None:
         # Garbage collection can interrupt any method here, so this only appends, which is atomic.
@@ -274,6 +287,7 @@ class Ticket:
 
     Attributes:
         reuse_prefix: The key's prefix if it is reusable, otherwise None.
+        last_fence: The latest create revision of a reusable key, or 0 if it has had none.
         owner: Who is responsible for deleting the key.
         holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
         claimed: Whether a claim was sent.
@@ -294,6 +308,7 @@ class Ticket:
     session: LeaseSession
     key: bytes
     reuse_prefix: bytes | None = None
+    last_fence: int = 0
     owner: TicketOwner = TicketOwner.CALL
     holder: weakref.ref[object] | None = None
     claimed: bool = False

@@ -104,12 +104,12 @@ def writer_rules(name: bytes) -> QueueRules:
     def is_rival(item: KeyValue) -> bool:
         return is_contender(readers, item) or is_contender(writers, item)
 
-    return QueueRules(name, writers, start, prefix_end(start), is_rival)
+    return QueueRules(name, writers, start, prefix_end(start), is_rival, reuse_keys=True)
 
 
 def permit_rules(name: bytes) -> QueueRules:
     """The holders and waiters of a semaphore share one queue."""
-    return election_rules(permits_of(name))._replace(name=name)
+    return lock_rules(permits_of(name))._replace(name=name)
 
 
 @dataclass(eq=False, repr=False)
@@ -169,7 +169,7 @@ class WaitQueue:
         claim: Callable[..., Awaitable[Any]] = partial(self._backend.claim, ticket, request)
         joined: Joined = await retrier.repeat(claim)
         fence, ahead = joined
-        if not fence:  # possible only if the server violates atomicity
+        if not fence:  # a restore of etcd has brought back an earlier use of the key
             raise PositionLost
         if ahead is None or (ahead and not all(map(self._rules.is_rival, ahead))):
             return Position(fence, False)

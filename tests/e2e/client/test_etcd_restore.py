@@ -1,0 +1,124 @@
+"""Clients that outlive a restore of etcd, which keeps the cluster ID and bumps the revision."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord
+from coord.errors import LeaseLost
+from tests.conftest import make_server
+from tests.support import golang
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, answered, until
+
+pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
+
+
+@pytest.fixture
+def etcd() -> Iterator[ServerProcess]:
+    with make_server("etcd37") as server:
+        yield server.start()
+
+
+def restore(etcd: ServerProcess) -> None:
+    """Stop the server, and replace its data with the snapshot."""
+    etcd.kill()
+    shutil.rmtree(etcd.data_dir)
+    command = (
+        f"{golang.program('etcdutl')}",
+        "snapshot",
+        "restore",
+        f"{etcd.home}/backup",
+        f"--data-dir={etcd.data_dir}",
+    )
+    identity = f"--initial-cluster=default={etcd.peer_url}", f"--initial-advertise-peer-urls={etcd.peer_url}"
+    subprocess.run([*command, *identity, "--bump-revision=1000000000", "--mark-compacted"], check=True)
+
+
+def locks(client: coord.Client, ttl: float) -> list[Any]:
+    options: dict[str, Any] = {"ttl": ttl, "timeout": PATIENCE}
+    return [
+        client.lock("lock", **options),
+        client.rlock("rlock", **options),
+        client.locks("first", "second", **options),
+        client.rwlock("read", **options).read(),
+        client.rwlock("write", **options).write(),
+        client.semaphore("semaphore", 1, **options),
+    ]
+
+
+def leader(client: coord.Client, ttl: float, timeout: float = PATIENCE) -> Any:
+    return client.election("election", ttl=ttl, timeout=timeout).lead()
+
+
+def tokens(*recipes: Any) -> list[int]:
+    with ExitStack() as stack:
+        return [stack.enter_context(each).fence for each in recipes]
+
+
+def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) -> int:
+    """Save a snapshot in which the client owns everything, and a second job waits. Return the latest token."""
+    queue = client.queue("jobs", ttl=ttl, backoff=0)
+    queue.put_many([b"first", b"second"])
+    with ExitStack() as stack:
+        for each in (*locks(client, ttl), leader(client, ttl), queue.take()):
+            stack.enter_context(each)
+        client.maintenance.snapshot(etcd.home / "backup")
+    with coord.connect(etcd.endpoint) as other:
+        return max(tokens(*locks(other, ttl), leader(other, ttl)))
+
+
+def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> None:
+    with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
+        latest = back_up_while_held(etcd, client, ttl=120)
+        stale = client.queue("jobs", ttl=120).take()
+        restore(etcd)
+        etcd.start()
+        assert min(tokens(*locks(client, 120))) > latest
+
+        with coord.connect(etcd.endpoint) as other, other.queue("jobs").take() as job:
+            assert job.id == stale.id
+            with pytest.raises(LeaseLost):
+                stale.ack()
+        # The leader's key is back on a lease that is still renewed. Only a restart of the client removes it.
+        with pytest.raises(coord.LockTimeout):
+            tokens(leader(client, 120, timeout=0))
+    with coord.connect(etcd.endpoint) as restarted:
+        assert min(tokens(leader(restarted, 120))) > latest
+
+
+def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerProcess) -> None:
+    with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
+        latest = back_up_while_held(etcd, client, ttl=5)
+        stale = client.queue("jobs", ttl=5).take()
+        restore(etcd)
+        until(stale.lost.is_set, "the TTL has passed")
+        etcd.start()
+        assert min(tokens(*locks(client, 5), leader(client, 5))) > latest
+
+        queue = client.queue("jobs", backoff=0)
+        with queue.take(timeout=PATIENCE) as one, queue.take(timeout=PATIENCE) as another:
+            assert {one.item, another.item} == {b"first", b"second"}
+
+
+def test_a_restored_receipt_does_not_confirm_a_later_write(etcd: ServerProcess) -> None:
+    with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
+        counter, queue = client.counter("visits"), client.queue("jobs")
+
+        def write() -> tuple[int, int]:
+            queue.put(b"job")
+            return counter.add(), queue.qsize()
+
+        assert write() == (1, 1)
+        client.maintenance.snapshot(etcd.home / "backup")
+        assert write() == (2, 2)
+        restore(etcd)
+        etcd.start()
+        answered(lambda: client.get("key"))
+        assert write() == (2, 2)

@@ -1,0 +1,74 @@
+"""Locks reuse their keys, but never adopt an earlier use that a restore of etcd has brought back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from coord.ops import Put, Txn
+from coord.recipes._blocking.jobs.unique import Unique
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from tests.recipes.faults import lose_responses
+from tests.support.direct_backend import DirectBackend, Sandbox
+
+KINDS: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda client: Lock(client, "a"),
+    "rlock": lambda client: RLock(client, "a"),
+    "locks": lambda client: Locks(client, "a"),
+    "read": lambda client: RWLock(client, "a").read(),
+    "write": lambda client: RWLock(client, "a").write(),
+    "semaphore": lambda client: Semaphore(client, "a", 2),
+    "unique": lambda client: Unique(client, "a", on_conflict="wait"),
+}
+every_kind = pytest.mark.parametrize("kind", KINDS)
+
+
+def cycle(client: DirectBackend, kind: str) -> Any:
+    """Acquire and release, and return the guard."""
+    with KINDS[kind](client) as guard:
+        return guard
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "write"])
+def test_uncontended_acquisitions_use_one_key_and_two_requests(kind: str) -> None:
+    client = Sandbox().client()
+    assert len({cycle(client, kind).key for _ in range(1000)}) == 1
+    assert len(client.requests) == 2000
+
+
+@every_kind
+@pytest.mark.parametrize("lost_requests", [0, 1])
+def test_a_restored_key_is_replaced(kind: str, lost_requests: int) -> None:
+    client = Sandbox().client()
+    cycle(client, kind)
+    with patch.object(client, "_delete", AsyncMock(return_value=1)):  # the restore undoes this deletion
+        before = cycle(client, kind)
+    lose_responses(client, *[False] * lost_requests)
+    after = cycle(client, kind)
+    assert after.fence > before.fence
+    assert after.key != before.key
+    assert client.sandbox.server.keys(b"") == []
+
+
+def test_a_key_that_exists_at_the_first_attempt_is_replaced_whatever_its_revision() -> None:
+    client = Sandbox().client()
+    before = cycle(client, "lock")
+    client.sandbox.server.txn(Txn(then=(Put(before.key, b"", before.lease),)))
+    assert cycle(client, "lock").key != before.key
+
+
+@every_kind
+def test_a_retry_recognizes_its_own_key(kind: str) -> None:
+    client = Sandbox().client()
+    before = cycle(client, kind)
+    lose_responses(client, True)
+    after = cycle(client, kind)
+    assert after.key == before.key
+    assert after.fence > before.fence
