@@ -70,7 +70,6 @@ def test_unknown_compaction_mode(run):
     assert "foo" in log
 
 
-@pytest.mark.surprise(43)
 def test_variable_that_a_flag_shadows_is_fatal(run):
     code, log = run("--max-txn-ops=5", ETCD_MAX_TXN_OPS="6")
     assert code == 1
@@ -90,7 +89,6 @@ def test_port_in_use_is_exit_code_1(fresh, run):
     assert "address already in use" in log.lower()
 
 
-@pytest.mark.surprise(44)
 @pytest.mark.parametrize("number", [15, 2], ids=["SIGTERM", "SIGINT"])
 def test_signal_ends_the_process_by_that_signal(fresh, number):
     server = fresh().server

@@ -1,19 +1,15 @@
 """Compact: which revisions are accepted, what can be read afterwards, and what is never lost."""
 
-import pytest
-
 from tests.conformance.errors import COMPACTED, FUTURE
 from tests.conformance.wire import end_of, keys, refused
 
 
-@pytest.mark.surprise(1)
 def test_fresh_store_begins_at_revision_one(fresh):
     wire = fresh()
     assert wire.revision() == 1
     assert wire.put(b"k").header.revision == 2
 
 
-@pytest.mark.surprise(1)
 def test_compact_of_a_fresh_store(fresh):
     wire = fresh()
     wire.compact(0)
@@ -26,7 +22,6 @@ def test_compact_of_a_fresh_store(fresh):
         wire.compact(2)
 
 
-@pytest.mark.surprise(1)
 def test_compact_of_a_negative_revision(fresh):
     with refused(COMPACTED):
         fresh().compact(-1)

@@ -27,7 +27,6 @@ def test_header_is_complete(wire, call):
     assert before <= header.revision <= wire.revision()
 
 
-@pytest.mark.surprise(32)
 def test_header_of_the_member_list_has_no_revision(wire, prefix):
     wire.put(prefix)
     header = wire.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest()).header

@@ -145,7 +145,6 @@ def test_unknown_lease_is_refused_before_the_missing_key(wire, prefix):
         wire.put(prefix, lease=987654321, ignore_value=True)
 
 
-@pytest.mark.surprise(25)
 def test_put_without_lease_detaches(wire, prefix, lease):
     attached = lease()
     wire.put(prefix, b"v", lease=attached)

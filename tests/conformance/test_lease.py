@@ -25,7 +25,6 @@ def test_wished_id_is_granted(wire, lease, wished):
     assert lease(600, wished) == wished
 
 
-@pytest.mark.surprise(23)
 def test_negative_id_is_granted(wire, prefix, lease):
     assert lease(600, -7) == -7
     wire.put(prefix, lease=-7)
@@ -53,7 +52,6 @@ def test_id_can_be_used_again_after_revoke(wire, lease):
     assert lease(600, taken) == taken
 
 
-@pytest.mark.surprise(23)
 @pytest.mark.parametrize("ttl", [1, 0, -5, -(2**62)])
 def test_short_ttl_is_raised_to_the_minimum(wire, ttl):
     response = wire.grant(ttl)
@@ -61,7 +59,6 @@ def test_short_ttl_is_raised_to_the_minimum(wire, ttl):
     assert response.TTL == 2
 
 
-@pytest.mark.surprise(23)
 def test_largest_ttl(wire):
     response = wire.grant(9_000_000_000)
     wire.revoke(response.ID)
@@ -80,7 +77,6 @@ def test_minimum_follows_the_election_timeout(fresh):
     assert wire.grant(1).TTL == 5  # 1.5 x 6 ticks of 0.5 s, rounded up
 
 
-@pytest.mark.surprise(24)
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0, -1])
 def test_revoke_of_an_unknown_lease_is_refused(wire, lease_id):
     with refused(LEASE_NOT_FOUND):
@@ -103,7 +99,6 @@ def test_time_to_live(wire, lease):
     assert 590 <= response.TTL < 600  # whole seconds, truncated: 599 right after the grant
 
 
-@pytest.mark.surprise(24)
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0, -1])
 def test_time_to_live_of_an_unknown_lease(wire, lease_id):
     response = wire.time_to_live(lease_id, keys=True)
@@ -147,7 +142,6 @@ def test_keep_alive_answers_each_request(wire, lease):
     assert [(answer.ID, answer.TTL) for answer in answers] == [(first, 600), (second, 300), (first, 600)]
 
 
-@pytest.mark.surprise(24)
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0])
 def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, lease, lease_id):
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
@@ -156,7 +150,6 @@ def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, l
     assert renew(stream, lease(600)).TTL == 600
 
 
-@pytest.mark.surprise(19)
 def test_keep_alive_ends_cleanly_on_half_close(wire, lease):
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
     assert renew(stream, lease(600)).TTL == 600

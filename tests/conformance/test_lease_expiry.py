@@ -13,7 +13,6 @@ from coord._wire import methods, rpc_pb2
 from tests.support.waiting import until
 
 
-@pytest.mark.surprise(25)
 def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
     wire = fresh()
     lease = wire.grant(1).ID
@@ -87,7 +86,6 @@ def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
     quick.revoke(lease)
 
 
-@pytest.mark.surprise(26)
 def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
     wire = fresh()
     lease = wire.grant(100).ID

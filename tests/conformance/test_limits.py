@@ -12,7 +12,6 @@ MAX_REQUEST = 1572864
 MAX_MESSAGE = MAX_REQUEST + 512 * 1024
 
 
-@pytest.mark.surprise(40)
 def test_largest_value(wire):
     # the limit is on the encoded internal request: value, key and about 26 bytes, depending on the request ID
     largest = MAX_REQUEST - 40
@@ -21,7 +20,6 @@ def test_largest_value(wire):
     wire.delete(b"big")
 
 
-@pytest.mark.surprise(40)
 def test_value_that_is_too_large(wire, prefix):
     with refused(TOO_LARGE):
         wire.put(prefix, b"x" * MAX_REQUEST)
@@ -35,7 +33,6 @@ def test_txn_that_is_too_large(wire, prefix):
     assert wire.revision() == before
 
 
-@pytest.mark.surprise(40)
 def test_message_over_the_transport_limit(wire, prefix):
     with pytest.raises(grpc.RpcError) as caught:
         wire.put(prefix, b"x" * MAX_MESSAGE)

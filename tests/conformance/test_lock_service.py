@@ -87,7 +87,6 @@ def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
     refused_as_unknown(waiting.result, "mutex: session is expired")
 
 
-@pytest.mark.surprise(28)
 def test_errors_have_no_code(wire, prefix):
     refused_as_unknown(lock(wire, prefix, 12345).result, "etcdserver: requested lease not found")
     refused_as_unknown(lambda: unlock(wire, b""), "etcdserver: key is not provided")

@@ -61,7 +61,6 @@ def test_alarms_can_be_listed_by_type(fresh):
     assert alarms(wire.alarm(GET, 0, CORRUPTION)) == []
 
 
-@pytest.mark.surprise(29)
 def test_deactivation_must_match_member_and_type(fresh):
     wire = fresh()
     member = wire.status().header.member_id
@@ -116,7 +115,6 @@ def full(fresh):
     return wire
 
 
-@pytest.mark.surprise(30)
 def test_nospace_refuses_what_takes_space(full):
     with refused(NO_SPACE):
         full.put(b"k", b"v")
@@ -126,13 +124,11 @@ def test_nospace_refuses_what_takes_space(full):
         full.txn(success=[op_put(b"k")])
 
 
-@pytest.mark.surprise(30)
 def test_nospace_refuses_a_txn_whose_untaken_branch_puts(full):
     with refused(NO_SPACE):
         full.txn([compare(b"old", "version", ">", 0)], [op_range(b"old")], [op_put(b"k")])
 
 
-@pytest.mark.surprise(30)
 def test_nospace_lets_everything_else_pass(full):
     assert full.get(b"old").value == b"v"
     assert full.txn(success=[op_range(b"old"), op_delete(b"nothing")]).succeeded
@@ -148,7 +144,6 @@ def test_nospace_comes_after_the_static_checks(full):
         full.put(b"")
 
 
-@pytest.mark.surprise(31)
 def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
     wire = fresh()
     wire.put(b"k", b"v")
@@ -206,7 +201,6 @@ def test_negative_quota_is_no_quota(fresh):
     assert alarms(wire.alarm(GET)) == []
 
 
-@pytest.mark.surprise(34)
 def test_snapshot_is_a_database_and_its_hash(wire, prefix):
     wire.put(prefix, b"x" * 100_000)
     call = wire.channel.unary_stream(methods.SNAPSHOT.path, None, methods.SNAPSHOT.response.FromString)

@@ -8,7 +8,7 @@ from tests.conformance.differences import BY_CASE
 from tests.support.servers import KINDS
 
 BLOCKING = {"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/v3electionpb.Election/Observe"}
-CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without permission it crashes 3.4 and 3.5 (surprise 45)
+CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without permission it crashes 3.4 and 3.5
 
 
 def answered(wire, path):

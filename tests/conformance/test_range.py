@@ -60,7 +60,6 @@ def test_all_keys(fresh):
     assert keys(wire.range(b"\0", b"\0").kvs) == [b"\0", b"a", b"\xff\xff"]
 
 
-@pytest.mark.surprise(2)
 @pytest.mark.parametrize("end", [b"a", b"b", b"B"], ids=["equal", "smaller", "much smaller"])
 def test_reversed_or_empty_interval_is_empty_not_an_error(wire, letters, end):
     start = letters + (b"a" if end == b"a" else b"c")
@@ -94,7 +93,6 @@ def test_header_of_an_old_read_has_the_current_revision(wire, prefix):
     assert wire.range(prefix, revision=first).header.revision == second
 
 
-@pytest.mark.surprise(14)
 @pytest.mark.parametrize("revision", [-1, -(2**62)])
 def test_negative_revision_is_the_current_one(wire, prefix, revision):
     wire.put(prefix, b"1")
@@ -123,7 +121,6 @@ def test_limit_equal_to_the_number_has_no_more(wire, letters):
     assert (names(response, letters), response.more, response.count) == ("abcde", False, 5)
 
 
-@pytest.mark.surprise(3)
 def test_negative_limit_is_no_limit(wire, letters):
     response = wire.range(letters, end_of(letters), limit=-1)
     assert (names(response, letters), response.more) == ("abcde", False)
@@ -160,7 +157,6 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
     assert wire.get(prefix, keys_only=True, sort_target=VALUE).lease == attached
 
 
-@pytest.mark.surprise(4)
 @pytest.mark.parametrize(
     ("target", "order"),
     [(KEY, "abcde"), (VERSION, "dbeac"), (CREATE, "dbaec"), (MOD, "dabce"), (VALUE, "eabdc")],
@@ -183,13 +179,11 @@ def test_sort_by_value_with_keys_only_uses_the_values(wire, letters):
     assert {kv.value for kv in response.kvs} == {b""}
 
 
-@pytest.mark.surprise(4)
 @pytest.mark.parametrize(("sort", "found"), [(NONE, "ab"), (ASCEND, "ea")], ids=["none", "ascend"])
 def test_unordered_sort_cuts_by_key_first(wire, letters, sort, found):
     assert all_of(wire, letters, sort_order=sort, sort_target=VALUE, limit=2) == found
 
 
-@pytest.mark.surprise(4)
 @pytest.mark.parametrize("target", [VERSION, CREATE, MOD, VALUE], ids=["version", "create", "mod", "value"])
 def test_unordered_sort_fetches_one_more_than_the_limit(wire, letters, target):
     # limit + 1 keys are fetched to know whether there are more; all of them are sorted, and the first are kept
@@ -208,7 +202,6 @@ def test_unknown_sort_order(wire, letters, order, expected):
         assert all_of(wire, letters, sort_order=order) == "abcde"
 
 
-@pytest.mark.surprise(5)
 @pytest.mark.unsafe("range: unknown sort_target")
 @pytest.mark.parametrize("target", [5, -1])
 def test_unknown_sort_target(wire, letters, target):
@@ -216,7 +209,6 @@ def test_unknown_sort_target(wire, letters, target):
         wire.range(letters, end_of(letters), sort_target=target)
 
 
-@pytest.mark.surprise(45)
 @pytest.mark.unsafe("range: unknown sort_target")
 def test_unknown_sort_target_of_a_missing_key(wire, prefix):
     with refused(INVALID_SORT):
@@ -256,14 +248,12 @@ def test_filter_by_revision(wire, history, field, offset, found):
     assert all_of(wire, prefix, **{field: before + offset}) == found
 
 
-@pytest.mark.surprise(3)
 def test_count_ignores_filters(wire, history):
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), min_mod_revision=before + 6)
     assert (names(response, prefix), response.count, response.more) == ("a", 4, False)
 
 
-@pytest.mark.surprise(3)
 @pytest.mark.parametrize(("limit", "found", "more"), [(1, "c", True), (2, "cd", False), (3, "cd", False)])
 def test_more_is_counted_after_the_filters(wire, history, limit, found, more):
     prefix, before = history

@@ -25,7 +25,6 @@ def never(key):
     return compare(key, "version", "<", 0)
 
 
-@pytest.mark.surprise(13)
 def test_empty_txn_succeeds_without_a_change(wire):
     before = wire.revision()
     response = wire.txn()
@@ -107,7 +106,6 @@ def test_top_header_has_the_new_revision_and_the_ids(wire, prefix):
     )
 
 
-@pytest.mark.surprise(11)
 @pytest.mark.parametrize("kind", ["put", "range", "delete"])
 def test_headers_of_ops_have_only_the_revision(wire, prefix, kind):
     op = {"put": op_put(prefix), "range": op_range(prefix), "delete": op_delete(prefix)}[kind]
@@ -118,7 +116,6 @@ def test_headers_of_ops_have_only_the_revision(wire, prefix, kind):
     assert (header.cluster_id, header.member_id, header.raft_term) == (0, 0, 0)
 
 
-@pytest.mark.surprise(11)
 def test_header_of_a_nested_txn_is_present_and_empty(wire, prefix):
     response = wire.txn(success=[op_txn(success=[op_put(prefix)])])
     nested = response_of(response.responses[0])
@@ -127,7 +124,6 @@ def test_header_of_a_nested_txn_is_present_and_empty(wire, prefix):
     assert response_of(nested.responses[0]).header.revision == response.header.revision
 
 
-@pytest.mark.surprise(12)
 def test_delete_of_nothing_shows_the_old_revision_before_a_put_and_the_new_one_after(wire, prefix):
     before = wire.revision()
     ops = [op_delete(prefix + b"x"), op_put(prefix + b"a"), op_delete(prefix + b"y")]
@@ -152,7 +148,6 @@ def test_deeply_nested_txn(wire, prefix):
     assert wire.get(prefix).value == b"deep"
 
 
-@pytest.mark.surprise(8)
 def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
     inner = op_txn([missing(prefix)], [op_put(prefix + b"unseen")], [op_put(prefix + b"seen")])
     response = wire.txn(success=[op_put(prefix, b"v"), inner])
@@ -160,7 +155,6 @@ def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
     assert wire.range(prefix + b"unseen").count == 1
 
 
-@pytest.mark.surprise(9)
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
 def test_ignoring_does_not_see_a_key_made_by_the_txn(wire, prefix, option):
     before = wire.revision()
@@ -193,7 +187,6 @@ def test_compacted_read_undoes_the_whole_txn(compacting, prefix):
     assert compacting.range(prefix + b"new").count == 0
 
 
-@pytest.mark.surprise(14)
 @pytest.mark.parametrize("writing", [False, True], ids=["read only", "writing"])
 def test_negative_revision_in_a_txn_is_compacted_after_a_compaction(compacting, prefix, writing):
     compacting.compact(compacting.put(prefix, b"v").header.revision)

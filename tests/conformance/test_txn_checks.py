@@ -44,7 +44,6 @@ def test_compare_needs_a_key(wire):
         wire.txn([compare(b"", "version", "=", 0)])
 
 
-@pytest.mark.surprise(13)
 @pytest.mark.parametrize("branch", ["success", "failure"])
 def test_empty_op_is_key_not_found(wire, branch):
     with refused(KEY_NOT_FOUND):
@@ -88,7 +87,6 @@ def test_branches_are_independent_of_each_other(wire, prefix):
     assert wire.txn([true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
 
 
-@pytest.mark.surprise(10)
 @pytest.mark.parametrize("first", ["put", "delete"])
 @pytest.mark.parametrize("kind", ["key", "range"])
 def test_put_of_a_deleted_key(wire, prefix, first, kind):
@@ -103,7 +101,6 @@ def test_put_next_to_a_deleted_range(wire, prefix):
     assert response.succeeded
 
 
-@pytest.mark.surprise(10)
 @pytest.mark.parametrize("put_first", [True, False])
 def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     wire = fresh()

@@ -44,7 +44,6 @@ def test_operator_has_the_stored_side_on_its_left(wire, stored, target, operator
     assert found == (below, same, above)
 
 
-@pytest.mark.surprise(6)
 @pytest.mark.parametrize("target", ["version", "create_revision", "mod_revision", "lease"])
 def test_numbers_of_a_missing_key_are_zero(wire, prefix, target):
     assert holds(wire, compare(prefix, target, "=", 0))
@@ -53,7 +52,6 @@ def test_numbers_of_a_missing_key_are_zero(wire, prefix, target):
     assert not holds(wire, compare(prefix, target, "!=", 0))
 
 
-@pytest.mark.surprise(6)
 @pytest.mark.parametrize("operator", ["=", "!=", ">", "<"])
 @pytest.mark.parametrize("operand", [b"", b"x"], ids=["empty", "x"])
 def test_value_of_a_missing_key_fails_every_compare(wire, prefix, operator, operand):
@@ -66,13 +64,11 @@ def test_values_compare_as_unsigned_bytes(wire, prefix, smaller, larger):
     assert holds(wire, compare(prefix, "value", ">", smaller))
 
 
-@pytest.mark.surprise(7)
 def test_unknown_target_is_true(wire, stored):
     odd = rpc_pb2.Compare(key=stored.key, target=9, result=0, version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
 
 
-@pytest.mark.surprise(7)
 def test_unknown_result_is_true(wire, stored):
     odd = rpc_pb2.Compare(key=stored.key, target=0, result=9, version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
@@ -120,7 +116,6 @@ def test_range_compare_over_nothing_sees_zero(wire, prefix, target):
     assert not holds(wire, compare(prefix, target, ">", 0, end_of(prefix)))
 
 
-@pytest.mark.surprise(6)
 def test_range_compare_of_values_over_nothing_is_false(wire, prefix):
     assert not holds(wire, compare(prefix, "value", "!=", b"x", end_of(prefix)))
 

@@ -42,7 +42,6 @@ def test_automatic_ids_skip_those_in_use(wire, prefix):
     assert [stream.create(prefix).watch_id for _ in range(2)] == [0, 2]
 
 
-@pytest.mark.surprise(16)
 def test_duplicate_id_is_refused_and_the_old_watcher_lives(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, watch_id=5)
@@ -63,7 +62,6 @@ def test_id_can_be_used_again_after_its_cancel(wire, prefix):
     assert stream.receive().events[0].kv.key == prefix + b"new"
 
 
-@pytest.mark.surprise(2)
 @pytest.mark.parametrize("end", [b"a", b"c"], ids=["smaller", "equal"])
 def test_empty_range_is_refused(wire, prefix, end):
     stream = wire.watch()
@@ -100,7 +98,6 @@ def test_no_event_follows_a_cancel(wire, prefix):
     assert [stream.receive().watch_id for _ in range(2)] == [2, 2]
 
 
-@pytest.mark.surprise(16)
 def test_cancel_of_an_unknown_id_is_not_answered(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
@@ -122,7 +119,6 @@ def test_replies_come_in_the_order_of_the_requests(wire, prefix):
     assert [stream.receive().watch_id for _ in range(20)] == [100 - number for number in range(20)]
 
 
-@pytest.mark.surprise(19)
 def test_half_close_leaves_the_watchers(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
@@ -131,7 +127,6 @@ def test_half_close_leaves_the_watchers(wire, prefix):
     assert stream.receive().events[0].kv.value == b"v"
 
 
-@pytest.mark.surprise(17)
 def test_empty_key_without_end_is_the_key_nul(fresh):
     wire = fresh()
     stream = wire.watch()
@@ -141,7 +136,6 @@ def test_empty_key_without_end_is_the_key_nul(fresh):
     assert [event.kv.key for event in stream.events(1)] == [b"\0"]
 
 
-@pytest.mark.surprise(17)
 def test_empty_key_with_open_end_is_everything(wire, prefix):
     stream = wire.watch()
     assert not stream.create(b"", b"\0").canceled

@@ -108,7 +108,6 @@ def test_previous_values(wire, prefix):
     assert deleted.prev_kv == before
 
 
-@pytest.mark.surprise(21)
 def test_previous_value_is_absent_if_it_was_compacted(compacting, prefix):
     compacting.put(prefix, b"1")
     revision = compacting.put(prefix, b"2").header.revision

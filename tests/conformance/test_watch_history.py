@@ -34,7 +34,6 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     assert shown == [(0, b"c"), (0, b"b"), (1, b"c"), (0, b"a"), (0, b"a")]
 
 
-@pytest.mark.surprise(18)
 @pytest.mark.slow
 def test_history_comes_in_batches_of_a_thousand_revisions(fresh):
     wire = fresh()
@@ -69,7 +68,6 @@ def test_future_start_skips_what_is_below(wire, prefix):
     assert [event.kv.mod_revision for event in stream.events(2)] == written[3:]
 
 
-@pytest.mark.surprise(15)
 def test_compacted_start_is_created_and_then_cancelled(compacting, prefix):
     old = compacting.put(prefix).header.revision
     at = compacting.put(prefix).header.revision
@@ -138,7 +136,6 @@ def test_progress_of_a_synced_stream(wire, prefix):
     assert not response.canceled
 
 
-@pytest.mark.surprise(20)
 def test_progress_without_watchers(wire, prefix, expected):
     stream = wire.watch()
     stream.progress()
