@@ -81,7 +81,7 @@ def test_indented_and_titled_programs_are_found() -> None:
 def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
     """Lock waiters would have to read such a key, and Go clients would mistake it for a contender."""
     examples = [text(str(path.relative_to(ROOT))) for path in OUTSIDE_THE_SITE + PAGES]
-    examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").glob("*.py")]
+    examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").rglob("*.py")]
     for example in examples:
         for program in programs_in(example) + re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M):
             names = re.findall(r"\b(?:lock|rlock|locks|election)\(\"([^\"]+)\"", program)

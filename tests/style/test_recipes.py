@@ -1,0 +1,41 @@
+"""Every recipe has the parts that the developer guide lists."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from coord._client.operations.namespaces import RECIPE_KEY
+from coord.recipes import RECIPES
+from tests.style.sources import ROOT
+
+GUIDES = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "docs/guides").glob("*.md"))
+SOURCES = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "recipes").rglob("*.py"))
+STORED_KEYS = (ROOT / "docs/reference/stored-keys.md").read_text(encoding="utf-8")
+
+WITHOUT_OWN_KEYS = {"cache", "discover", "instances", "lock_graph", "monitor", "stm"}
+LISTED_UNDER = {
+    **dict.fromkeys(["rlock", "locks", "adopt"], "lock"),
+    **dict.fromkeys(["register", "serving", "drains"], "registry"),
+    "periodic_job": "every",
+}
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_guide_describes_it(recipe: str) -> None:
+    assert re.search(rf"[.`]{recipe}\(|coord\.{recipe}\b", GUIDES), "no page in docs/guides shows this recipe"
+
+
+@pytest.mark.parametrize("recipe", sorted(RECIPES.keys() - WITHOUT_OWN_KEYS))
+def test_its_keys_are_listed(recipe: str) -> None:
+    rows = re.findall(r"^\| ([a-z ]+)(?:,| \|)", STORED_KEYS, re.M)
+    assert LISTED_UNDER.get(recipe, recipe).replace("_", " ") in rows
+
+
+def test_every_key_range_is_listed_and_identifies_a_namespace() -> None:
+    listed = set(re.findall(r"\| `coord/([a-z-]+)/", STORED_KEYS))
+    used = set(re.findall(r'own_range\(b"([a-z-]+)"', SOURCES))
+    assert "events" in used
+    assert used <= listed
+    assert [name for name in listed if not RECIPE_KEY.match(f"coord/{name}/".encode())] == []
