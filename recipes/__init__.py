@@ -46,5 +46,5 @@ RECIPES: Final = {
 DECORATORS: Final = {"election", "every", "once", "unique"}
 """Recipes used as decorators at import time. Their functions look up the default client on each use."""
 
-LOCKS: Final = {"lock", "locks", "rlock", "semaphore"}
+LOCKS: Final = {"lock", "locks", "rlock", "rwlock", "semaphore"}
 """Recipes that keep their client, but look up the default client on each call of a function that they decorate."""

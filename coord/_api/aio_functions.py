@@ -186,7 +186,7 @@ def rwlock(
 
     return AsyncRWLock(
         default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
-    )
+    )._decorating_for(default)
 
 
 def semaphore(

@@ -187,7 +187,9 @@ def rwlock(
     """
     from coord.recipes._blocking.locks.rwlock import RWLock
 
-    return RWLock(default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label)
+    return RWLock(
+        default_or_later(), name, ttl=ttl, timeout=timeout, on_lost=on_lost, max_hold=max_hold, label=label
+    )._decorating_for(default)
 
 
 def semaphore(

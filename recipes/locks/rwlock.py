@@ -7,7 +7,7 @@ waiter watches only the nearest key that blocks it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, Self
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -117,3 +117,8 @@ class AsyncRWLock(Checked):
             CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return await self._read.contenders(timeout=timeout)
+
+    def _decorating_for(self, client: RecipeClient) -> Self:
+        self._read._decorating_for(client)
+        self._write._decorating_for(client)
+        return self

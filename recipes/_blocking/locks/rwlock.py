@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, Self
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
@@ -108,3 +108,8 @@ class RWLock(Checked):
             CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
         """
         return self._read.contenders(timeout=timeout)
+
+    def _decorating_for(self, client: RecipeClient) -> Self:
+        self._read._decorating_for(client)
+        self._write._decorating_for(client)
+        return self
