@@ -93,7 +93,9 @@ def parse_entry(item: KeyValue) -> HistoryEntry | None:
     if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
         return None
     revision = int(facts.get("found", 0)) or item.mod_revision
-    fields = {path: text for path, text in texts.items() if all(path.split("/"))}  # 1.0.0rc2 also stored "/rollout"
+    fields = {
+        path: text for path, text in texts.items() if all(path.split("/"))
+    }  # older entries may contain "/rollout"
     return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), fields)
 
 

@@ -164,7 +164,7 @@ def test_a_sole_voter_leads_again_after_an_unflushed_membership_change(tmp_path:
 
 @pytest.mark.parametrize(("left", "last"), [("killed", 4), ("flushed", 5), ("stopped", 5)])
 def test_a_directory_that_stores_no_members_is_read_as_a_single_member(left: str, last: int, tmp_path: Path) -> None:
-    """The fixture predates 1.0.0rc1. Its format number is a current one, so it must not be misread."""
+    """The fixture predates 1.0.0. Its format number is a current one, so it must not be misread."""
     unpack(Path(__file__).parent / "fixtures" / "alone-before-groups.tar.gz", tmp_path)
 
     async def check() -> None:
