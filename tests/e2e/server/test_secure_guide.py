@@ -276,7 +276,8 @@ def replace_the_founders_under_load(site: Site) -> None:
     site.start("def")
     site.wait_until_ready("def")
     for name in "abc":
-        assert f"Disable the service of {name}" in site.run(renamed(written("cluster remove-member"), "a", name))
+        remove = renamed(written("cluster remove-member"), "a", name)
+        assert f"Disable the service of {name}" in site.run(f"{remove} || {remove}")  # an election can interrupt it
         assert site.members[name].end(PATIENCE) == 0
         check_lock_is_held(shop)
     site.wait_for_voters("def")
