@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 from uuid import UUID
 
 from coord import aio
-from coord._core.callables import async_completed, check_arguments, is_async
+from coord._core.callables import async_call, async_completed, check_arguments, is_async, wraps_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
 
@@ -206,11 +206,11 @@ class Coord:
             UsageError: If it is not a coroutine function, or its name is missing or already in use.
         """
         name, call = self._name(function, None), cast(Any, function)
-        if not is_async(call, []):
+        if not is_async(call, []) and not wraps_async(call):
             raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
 
         async def work(leader: aio.Leadership) -> object:
-            return await call()
+            return await async_call(call)
 
         self._jobs[name] = lambda: aio.election(f"leader-only/{name}").leader_only(work).start()
         return function

@@ -30,7 +30,7 @@ from coord._client.tls import Tls
 from coord._client.watch import AsyncWatch, OnCompacted
 from coord._core import fork
 from coord._core.builder import TxnBuilder
-from coord._core.callables import async_check_callback, check_inline
+from coord._core.callables import async_call_listener, async_check_callback, check_inline
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
@@ -490,7 +490,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             ClosedError: If the client was closed.
         """
         async_check_callback(callback, ["health"])
-        notify = partial(async_as_coroutine(async_call_in_subtask), callback)
+        notify = partial(async_as_coroutine(async_call_in_subtask), partial(async_call_listener, callback))
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 
     # --- the history

@@ -2,13 +2,14 @@
 
 Calling a coroutine function or a generator function does not run its body. If that goes undetected, work is recorded as
 done without having run, or runs after its lock was released. So every function is checked when it is passed, and is
-called through `call` or `async_call`, which catch the rest, such as a lambda that returns a coroutine.
+called through this module, which catches the rest, such as a lambda that returns a coroutine.
 
 There are three kinds; docs/reference/callbacks.md lists the parameters of each.
 
 * A *body* is a decorated function, a handler or a transaction. In asyncio it must be a coroutine function:
-  `async_check_function`.
-* A *callback* may be a plain function in asyncio too, and an awaitable result is awaited: `async_check_callback`.
+  `async_check_function` and `async_call`.
+* A *callback* may be a plain function in asyncio too, and an awaitable result is awaited: `async_check_callback`, and
+  `async_completed` or `async_call_listener`.
 * An *inline function* is called where nothing can be awaited, so it must always be plain: `check_inline`.
 
 The generated blocking classes use the counterparts without ``async_``, which accept only plain functions.
@@ -16,13 +17,14 @@ The generated blocking classes use the counterparts without ``async_``, which ac
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
+from contextlib import AsyncContextDecorator, ContextDecorator
 from functools import partial
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, TypeVar
 
 from coord._core.logs import SafeLogger
 from coord.errors import UsageError
@@ -44,24 +46,49 @@ def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     """
     if not callable(function):
         raise UsageError(f"{function!r} is not a function")
-    target: object = function
-    while isinstance(target, partial):
-        target = target.func
-    candidates = (function, target, type(target).__call__)
+    candidates = _candidates(function)
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates):
         raise UsageError(f"{function!r} is a generator function; calling it does not run its body")
     if takes is not None:
         check_arguments(function, takes)
-    return any(inspect.iscoroutinefunction(each) for each in candidates)
+    # `inspect` overlooks the marker that `unittest.mock` and asgiref set.
+    marked = any("_is_coroutine" in getattr(each, "__dict__", ()) for each in candidates)
+    return marked or any(inspect.iscoroutinefunction(each) for each in candidates)
+
+
+def wraps_async(function: Callable[..., object]) -> bool:
+    """Return whether a coroutine function is behind `functools.wraps`. Only a call shows what the wrapper returns."""
+    return any(is_async(inspect.unwrap(each, stop=is_async)) for each in _candidates(function))
+
+
+def _candidates(function: Callable[..., object]) -> list[Callable[..., object]]:
+    """Return the functions that a call may run, or none if they cannot be inspected."""
+    target = function
+    while isinstance(target, partial):
+        target = target.func
+    return [] if _has_mock_code(target) else [function, target, type(target).__call__]
+
+
+def _has_mock_code(function: object) -> bool:
+    """Return whether this is a mock with a function as its spec, whose code object `inspect` would misread."""
+    return not isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
+
+
+def _signature(function: Callable[..., object], *, follow_wrapped: bool) -> inspect.Signature | None:
+    """Return the signature, or None for builtins and mocks that have none."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped) if _candidates(function) else None
+    except (TypeError, ValueError):
+        return None
 
 
 def check_arguments(function: Callable[..., Any], takes: Sequence[str], keywords: Collection[str] = ()) -> None:
     """Raise `UsageError` unless a function accepts these arguments. A failed background call is only logged."""
+    # A decorator may supply arguments itself, so the signature of the function that it wraps proves nothing.
+    if (signature := _signature(function, follow_wrapped=False)) is None:
+        return
     try:
-        # A decorator may supply arguments itself, so the signature of the function that it wraps proves nothing.
-        inspect.signature(function, follow_wrapped=False).bind(*takes, **dict.fromkeys(keywords))
-    except ValueError:
-        return  # a builtin without a signature
+        signature.bind(*takes, **dict.fromkeys(keywords))
     except TypeError as error:
         arguments = ", ".join([*takes, *(f"{name}=..." for name in keywords)])
         raise UsageError(f"{function!r} cannot be called as function({arguments}): {error}") from None
@@ -69,10 +96,8 @@ def check_arguments(function: Callable[..., Any], takes: Sequence[str], keywords
 
 def parameters(function: Callable[..., Any]) -> list[str]:
     """Return a function's parameter names, or no names for a builtin without a signature."""
-    try:
-        return list(inspect.signature(function).parameters)
-    except ValueError:
-        return []
+    signature = _signature(function, follow_wrapped=True)
+    return [] if signature is None else list(signature.parameters)
 
 
 def check_function(function: object, takes: Sequence[str] | None = None) -> None:
@@ -91,7 +116,7 @@ def async_check_function(function: object, takes: Sequence[str] | None = None) -
     Raises:
         UsageError: If it is not a coroutine function, or as in `is_async`.
     """
-    if not is_async(function, takes):
+    if not is_async(function, takes) and not wraps_async(function):
         raise UsageError(
             f"{function!r} is not a coroutine function. Bind arguments with functools.partial instead of a lambda. "
             "Run blocking code with `await job.to_thread(function)`, or the same method of any other guard, "
@@ -128,23 +153,49 @@ def call(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     return completed(function, function(*args, **kwargs))
 
 
-@overload
-async def async_call(function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+async def async_call(function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call a body and await it.
+
+    Raises:
+        UsageError: If the call returned no awaitable, or the result is a coroutine, a future or a generator.
+    """
+    pending = function(*args, **kwargs)
+    if not inspect.isawaitable(pending):
+        raise UsageError(f"{function!r} returned no awaitable; its decorator must return the coroutine")
+    return _value(function, await pending)
 
 
-@overload
-async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> object: ...
+def call_listener(function: Callable[..., object], /, *args: object) -> None:
+    """Like `call`, for a function whose completion nothing depends on. It may return the future of an executor."""
+    completed(function, _detach(function, function(*args)))
 
 
-async def async_call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> object:
-    """Like `call`, but an awaitable result is awaited first."""
-    return await async_completed(function, function(*args, **kwargs))
+async def async_call_listener(function: Callable[..., object], /, *args: object) -> None:
+    """Like `call_listener`, but an awaitable result is awaited first."""
+    result = function(*args)
+    if isinstance(result, Awaitable):
+        _value(function, _detach(function, await result))
+    else:
+        completed(function, _detach(function, result))
+
+
+def _detach(function: object, result: object) -> object:
+    """Replace the future of an executor with None, and log its exception when it fails."""
+    if not isinstance(result, Future):
+        return result
+    result.add_done_callback(partial(_log_failure, function))
+    return None
+
+
+def _log_failure(function: object, future: Future[object]) -> None:
+    if not future.cancelled() and (error := future.exception()) is not None:
+        logger.error("the callback %r failed", function, exc_info=error)
 
 
 def notify(function: Callable[..., object], /, *args: object) -> None:
-    """Like `call`, for a function that has no caller to report to. Its exception is logged."""
+    """Like `call_listener`, for a function that has no caller to report to. Its exception is logged."""
     try:
-        call(function, *args)
+        call_listener(function, *args)
     except Exception:
         logger.exception("the callback %r failed", function)
 
@@ -152,20 +203,15 @@ def notify(function: Callable[..., object], /, *args: object) -> None:
 async def async_notify(function: Callable[..., object], /, *args: object) -> None:
     """Like `notify`, but an awaitable result is awaited first."""
     try:
-        await async_call(function, *args)
+        await async_call_listener(function, *args)
     except Exception:
         logger.exception("the callback %r failed", function)
 
 
 def completed(function: object, result: R) -> R:
     """Return the result of a call to `function`, or raise `UsageError` if it stands for work that is not done."""
-    if isinstance(result, Coroutine):
-        result.close()  # avoids a second report: "coroutine was never awaited"
-        raise UsageError(f"{function!r} returned a coroutine that was not awaited, so it never ran")
-    if isinstance(result, (Awaitable, Future)):
-        raise UsageError(f"{function!r} returned a future or an awaitable; it must wait for the result itself")
-    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
-        raise UsageError(f"{function!r} returned a generator, whose body would run too late; consume it first")
+    if isinstance(_value(function, result), Awaitable):
+        raise UsageError(f"{function!r} returned an awaitable; it must wait for the result itself")
     if isinstance(result, (ContextDecorator, AsyncContextDecorator)) and hasattr(result, "gen"):
         raise UsageError(f"{function!r} returned a context manager whose generator never ran; use it in a with block")
     return result
@@ -173,15 +219,16 @@ def completed(function: object, result: R) -> R:
 
 async def async_completed(function: object, result: object) -> object:
     """Like `completed`, but an awaitable result is awaited first."""
-    if isinstance(result, Awaitable):
-        result = await result
-        # Connections and pools are often awaitable too, but they are results, not pending work.
-        if _is_resource(result):
-            return result
-    return completed(function, result)
+    return _value(function, await result) if isinstance(result, Awaitable) else completed(function, result)
 
 
-def _is_resource(result: object) -> bool:
-    return isinstance(result, AbstractAsyncContextManager) and not isinstance(
-        result, (Coroutine, AsyncContextDecorator)
-    )
+def _value(function: object, result: R) -> R:
+    """Refuse a coroutine, a future or a generator. Other awaitables may be values, such as connections and ORM rows."""
+    if isinstance(result, Coroutine):
+        result.close()  # avoids a second report: "coroutine was never awaited"
+        raise UsageError(f"{function!r} returned a coroutine that was not awaited, so it never ran")
+    if isinstance(result, (asyncio.Future, Future)):
+        raise UsageError(f"{function!r} returned a future; it must wait for the result itself")
+    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
+        raise UsageError(f"{function!r} returned a generator, whose body would run too late; consume it first")
+    return result

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from coord._core.callables import call, check_inline
+from coord._core.callables import call_listener, check_inline
 from coord._core.clock import now
 from coord._core.logs import SafeLogger
 
@@ -157,7 +157,7 @@ def _call(event: AnyEvent, chosen: tuple[Listener, ...]) -> None:
     for listener in chosen:
         try:
             if listener in listeners:
-                call(listener, event)
+                call_listener(listener, event)
         except Exception:
             logger.exception("a listener failed with %r", event)
 

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from coord._core.backend import Backend, Ticket, WatchTarget
-from coord._core.callables import async_call, async_check_callback
+from coord._core.callables import async_check_callback, async_completed
 from coord._core.coroutines import run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT, EventKind, KeyValue, RangeResult, TxnResult, WatchEvent
@@ -299,7 +299,8 @@ class AsyncBarrier(AsyncBarrierProperties):
             elif own.position == self.parties - 1:
                 if action is not None:
                     ticket.session.check()
-                    await async_call(action)  # an exception deletes this party's key, which breaks the round
+                    # An exception deletes this party's key, which breaks the round.
+                    await async_completed(action, action())
                     action = None
                     if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
                         retrier.deadline = max(retrier.deadline, retrier.backend.now() + CALL_SECONDS)

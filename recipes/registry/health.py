@@ -7,9 +7,11 @@ starts as UNHEALTHY, as with Kubernetes readiness probes, and receives no reques
 from __future__ import annotations
 
 import asyncio
+import operator
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from numbers import Number
 from typing import Any, Final
 
 from coord._core.backend import Backend
@@ -223,4 +225,15 @@ def failure_of(answer: object) -> CheckFailed | None:
 
     Only False counts as a failure, because many checks return None and raise on error.
     """
-    return CheckFailed("the check returned False") if answer is False else None
+    return CheckFailed("the check returned False") if _is_false(answer) else None
+
+
+def _is_false(answer: Any) -> bool:
+    """Return whether a value equals False and is not a number, like NumPy's False."""
+    try:
+        if not operator.eq(answer, False):
+            return False
+        value = answer.item() if hasattr(answer, "item") else answer  # an array of one zero is a number too
+    except Exception:  # noqa: BLE001 - an array has no truth value, and each library raises a different error
+        return False
+    return value is False or not isinstance(value, Number)

@@ -21,7 +21,7 @@ from collections import ChainMap
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import partial, wraps
 from typing import Any, NamedTuple, NoReturn, is_typeddict
 
 import grpc
@@ -79,8 +79,14 @@ class Failing(asyncio.Future[None]):
         return super().__await__()
 
 
-def callables(loop: asyncio.AbstractEventLoop) -> dict[str, tuple[Any, str, str, str]]:
+def submit(*_: object) -> futures.Future[None]:
+    with futures.ThreadPoolExecutor(1) as pool:
+        return pool.submit(function)
+
+
+def callables(loop: asyncio.AbstractEventLoop, name: str) -> dict[str, tuple[Any, str, str, str]]:
     """Return each callable with its outcome as a plain function, as an asyncio body, and as an asyncio callback."""
+    submitted = RUNS if re.search("on_change|on_lost|add_listener|subscribe", name) else FAILS
     return {
         "function": (function, RUNS, REFUSED, RUNS),
         "partial": (partial(function, 1), RUNS, REFUSED, RUNS),
@@ -91,7 +97,8 @@ def callables(loop: asyncio.AbstractEventLoop) -> dict[str, tuple[Any, str, str,
         "generator function": (generator_function, REFUSED, REFUSED, REFUSED),
         "lambda with a coroutine": (lambda *_: coroutine_function(), FAILS, REFUSED, RUNS),
         "lambda with a future": (lambda *_: Failing(loop=loop), FAILS, REFUSED, RUNS),
-        "lambda with an executor's future": (lambda *_: futures.Future(), FAILS, REFUSED, FAILS),
+        "function with an executor's future": (submit, submitted, REFUSED, submitted),
+        "decorated coroutine function": (wraps(coroutine_function)(lambda *_: coroutine_function()), FAILS, RUNS, RUNS),
         "not callable": (object(), REFUSED, REFUSED, REFUSED),
     }
 
@@ -353,7 +360,7 @@ def test_a_callable_runs_to_its_end_or_is_an_error(
     column = {INLINE: 0, BODY: 1, CALLBACK: 2}[row.kind] if aio else 0
     with asyncio.Runner() as runner:
         run: Any = runner.run if aio else run_blocking
-        for label, (given, *expected) in callables(runner.get_loop()).items():
+        for label, (given, *expected) in callables(runner.get_loop(), name).items():
             assert run(Stage(url, aio).outcome(row.use, given)) == expected[column], label
 
 

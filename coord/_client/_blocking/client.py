@@ -25,7 +25,7 @@ from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
 from coord._core import fork
 from coord._core.builder import TxnBuilder
-from coord._core.callables import check_callback, check_inline
+from coord._core.callables import call_listener, check_callback, check_inline
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
@@ -415,7 +415,7 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         check_callback(callback, ["health"])
-        notify = partial(as_coroutine(call_in_subtask), callback)
+        notify = partial(as_coroutine(call_in_subtask), partial(call_listener, callback))
         return self._background(health_listener(self._history.monitor, notify), name="listener").end
 
     # --- the history

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coord._core.backend import Backend, Ticket, WatchTarget
-from coord._core.callables import call, check_callback
+from coord._core.callables import check_callback, completed
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT, EventKind, WatchEvent
@@ -177,7 +177,8 @@ class Barrier(BarrierProperties):
             elif own.position == self.parties - 1:
                 if action is not None:
                     ticket.session.check()
-                    call(action)  # an exception deletes this party's key, which breaks the round
+                    # An exception deletes this party's key, which breaks the round.
+                    completed(action, action())
                     action = None
                     if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
                         retrier.deadline = max(retrier.deadline, retrier.backend.now() + CALL_SECONDS)

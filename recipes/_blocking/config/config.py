@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from coord._core.backend import Backend
-from coord._core.callables import call, check_callback, check_inline
+from coord._core.callables import call, call_listener, check_callback, check_inline
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import as_text
@@ -129,7 +129,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         self._sources = (defaults, file, env_prefix)
         self._keep = keep
         self._author = None if author is None else check_text(author, "author")
-        self._on_change = on_change
+        self._on_change = None if on_change is None else functools.partial(call_listener, on_change)
         self._delivered: ConfigState[T] | None = None  # the last state that `on_change` has handled
         self._report = report
         self._reporting: list[Background] = []

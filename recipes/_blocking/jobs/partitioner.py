@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
-from coord._core.callables import call, check_callback
+from coord._core.callables import check_callback, completed
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
@@ -108,7 +108,7 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
         @as_coroutine
         def release(shards: Sequence[Any]) -> None:
-            call(on_release, shards)
+            completed(on_release, on_release(shards))
 
         return Share(
             client._backend,

@@ -9,6 +9,7 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -151,8 +152,8 @@ class Pending:
         raise AssertionError("nobody awaits it")
 
 
-async def returns_pending(*_: object) -> object:
-    return Pending()
+async def returns_future(*_: object) -> object:
+    return asyncio.Future()
 
 
 RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
@@ -170,7 +171,7 @@ def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kin
     lazy: list[Any] = [generator, async_generator, GeneratorObject(), functools.partial(GeneratorObject())]
     lazy += [lambda *_: generator(), forgets_to_await if kind == "asyncio" else lambda *_: work()]
     lazy += [contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)]
-    lazy += [returns_pending if kind == "asyncio" else lambda *_: Pending()]
+    lazy += [returns_future, functools.wraps(work)(lambda *_: None)] if kind == "asyncio" else [lambda *_: Pending()]
     ran: list[bool] = []
 
     class Job:
@@ -186,22 +187,44 @@ def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kin
             f.do(in_loop(function) if kind == "asyncio" else run(f.client, function))
 
         for function in lazy:
-            with pytest.raises(UsageError, match=r"generator|coroutine|awaitable"):
+            with pytest.raises(UsageError, match=r"generator|coroutine|awaitable|future"):
                 attempt(function)
         attempt(Job() if kind == "asyncio" else lambda *_: ran.append(True))
     assert ran == [True]
 
 
-def test_an_awaitable_connection_is_a_result_once_it_was_awaited() -> None:
-    class Connection(Pending, contextlib.AsyncExitStack):
-        pass
-
-    async def connect() -> Connection:
-        return Connection()
+def test_an_awaitable_that_a_coroutine_function_returns_is_a_value() -> None:
+    async def create_row() -> Pending:
+        return Pending()
 
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
-            assert isinstance(await client.lock("x")(connect)(), Connection)
+            assert isinstance(await client.lock("x")(create_row)(), Pending)
+
+    asyncio.run(main())
+
+
+def test_mocks_with_a_spec_are_called() -> None:
+    class Service:
+        def plain(self, txn: object = None) -> None: ...
+
+        async def awaited(self, txn: object = None) -> None: ...
+
+    def mocks(name: str, *kinds: Any) -> list[Any]:
+        specs = (getattr(Service, name), getattr(Service(), name))
+        made = [make(spec=spec) for make in (*kinds, mock.create_autospec) for spec in specs]
+        return [*made, getattr(mock.create_autospec(Service), name)]
+
+    with coord.connect("memory://") as client:
+        for function in mocks("plain", mock.Mock, mock.MagicMock):
+            client.stm(function)
+            function.assert_called_once()
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            for function in mocks("awaited", mock.AsyncMock):
+                await client.stm(function)
+                function.assert_awaited_once()
 
     asyncio.run(main())
 

@@ -42,13 +42,31 @@ def test_failures_before_the_first_passed_check_do_not_count() -> None:
     assert checked(2, *[CheckFailed("not yet")] * 5, None, CheckFailed("no")).healthy
 
 
-@pytest.mark.parametrize("answer", [None, True, 0, "", [], object()])
+class Array:
+    """Compares like a NumPy array or, with one element, like a NumPy scalar."""
+
+    def __init__(self, *values: object) -> None:
+        self.values = values
+
+    def __eq__(self, other: object) -> Any:
+        return Array(*(each == other for each in self.values))
+
+    def __bool__(self) -> bool:
+        return bool(self.item())
+
+    def item(self) -> object:
+        (value,) = self.values
+        return value
+
+
+@pytest.mark.parametrize("answer", [None, True, 0, 0.0, "", [], object(), Array(True), Array(0), Array(False, False)])
 def test_results_that_pass(answer: object) -> None:
     assert failure_of(answer) is None
 
 
 def test_results_that_fail() -> None:
     assert isinstance(failure_of(False), CheckFailed)
+    assert isinstance(failure_of(Array(False)), CheckFailed)
 
 
 @pytest.mark.parametrize(
