@@ -219,14 +219,19 @@ async def serve(stage: Stage, given: Any) -> None:
 async def run_every(stage: Stage, given: Any) -> None:
     """`run` never returns, so the first failure of the job ends it."""
 
+    class Stopped(BaseException):
+        pass
+
     class Stop(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             if record.exc_info and record.exc_info[1] is not None:
-                raise record.exc_info[1]
+                stage.emit(record)
+                raise Stopped
 
     logging.getLogger("coord").addHandler(stop := Stop())
     stage.stack.callback(logging.getLogger("coord").removeHandler, stop)
-    await stage.do(stage.client.every(0.01, name="x").run(given))
+    with suppress(Stopped):
+        await stage.do(stage.client.every(0.01, name="x").run(given))
 
 
 async def add_listener(stage: Stage, given: Any) -> None:
