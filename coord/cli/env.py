@@ -6,8 +6,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import click
 
@@ -15,9 +14,7 @@ from coord._system import commands
 from coord.cli import processes
 from coord.cli.options import Options
 from coord.cli.parsing import Command
-
-if TYPE_CHECKING:
-    from coord import Client, Config
+from coord.cli.raw_config import RawConfig
 
 
 @click.command(cls=Command, example="coord env /app/ -- printenv LEVEL")
@@ -35,32 +32,22 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
     coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
     restarts it. If the server loses its data, the command keeps its variables.
     """
-    with options.connect() as client, follow_config(client, prefix) as config:
+    with options.connect() as client, RawConfig(client, prefix) as config:
         if restart:
             sys.exit(_run(command, config))
         os.environ.update(_variables(config))
     sys.exit(commands.replace_process(list(command)))
 
 
-def follow_config(client: Client, prefix: str) -> Config:
-    """Return an unopened configuration for a command that passes its values on to another program."""
-    return client.config(prefix, report=False)  # a report would confirm a change before that program has it
-
-
-def fields(config: Config) -> Mapping[str, str]:
-    """Return the raw values behind `Config.current`, by path."""
-    return config._state().texts
-
-
-def _variables(config: Config) -> dict[str, str]:
+def _variables(config: RawConfig) -> dict[str, str]:
     return {
         re.sub("[^A-Za-z0-9]", "_", path).upper(): text
-        for path, text in fields(config).items()
+        for path, text in config.current.items()
         if "\0" not in text  # the kernel rejects it
     }
 
 
-def _run(command: Sequence[str], config: Config) -> int:
+def _run(command: Sequence[str], config: RawConfig) -> int:
     """Run the command, restarting it when the variables change, and return its exit code."""
     variables, changed, signals = _variables(config), False, processes.Signals()
 

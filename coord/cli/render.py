@@ -19,9 +19,9 @@ from coord._core.waiting import Mailbox
 from coord._system import commands, files
 from coord._system.processes import HANGUP
 from coord.cli import output, processes
-from coord.cli.env import fields, follow_config
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Command
+from coord.cli.raw_config import RawConfig
 from coord.errors import CoordError, UsageError
 
 if TYPE_CHECKING:
@@ -151,7 +151,8 @@ class Store:
         Raises:
             CoordError: If they cannot be read.
         """
-        return fields(self._follow(prefix, lambda: follow_config(self._client, prefix)))
+        config: RawConfig = self._follow(prefix, lambda: RawConfig(self._client, prefix))
+        return config.current
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:
         """Return the view with this name. It is opened on first use and closed with the client."""

@@ -35,6 +35,8 @@ def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
 def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     client.put("/app/db/url", "postgres://db1")
     client.put("/app/binary", b"\0")
+    client.put("/app/db", "a key with keys below it")
+    client.put("/app/secret", b"\xff")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--", "sh", "-c", PRINTS)
     with command(*words) as actor:
         actor.wait_for(f"pid {actor.pid} postgres://db1")  # it has replaced the coord process
