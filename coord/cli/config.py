@@ -109,10 +109,12 @@ def change(
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
     config = _config(options, prefix, keep, author)
     _check(config, texts, force=force)
+    if config_status.is_new(config):
+        output.problem(f"coord config: warning: {config.prefix} is a new prefix; `coord config list` shows the others")
     listed = config_status.read_reports(config) if wait else {}
     result = config.update_stored(texts, timeout=options.timeout)
     _report(options, result)
-    if wait and not config_status.wait_until_applied(config, result.revision, listed, wait_timeout):
+    if wait and not config_status.wait_until_applied(config, texts, result.revision, listed, wait_timeout):
         sys.exit(1)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict
 from typing import Final
 
@@ -13,9 +13,9 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox
 from coord.cli import output
-from coord.errors import CoordError
-from coord.recipes.config.checks import describe_processes
-from coord.recipes.config.reports import ConfigStatus, ProcessStatus, read_reports_by_key
+from coord.errors import CoordError, PermissionDenied
+from coord.recipes.config.checks import describe_processes, unknown_fields
+from coord.recipes.config.reports import ConfigStatus, ProcessStatus, read_reports_by_key, read_schemas
 
 POLL_SECONDS: Final = 0.25
 
@@ -43,6 +43,23 @@ def _detail(process: ProcessStatus) -> str:
 def read_reports(config: coord.Config) -> Reports:
     """Read the reports of the running processes."""
     return run_blocking(read_reports_by_key(config._retrier(DEFAULT), config._keys.prefix))
+
+
+def is_new(config: coord.Config) -> bool:
+    """Return whether a prefix has no keys, no history and no process that reports on it."""
+    try:
+        status = config.status()
+    except PermissionDenied:
+        return not config.stored().texts
+    return not status.revision and not status.processes
+
+
+def _unknown_fields(config: coord.Config, paths: Collection[str], reports: Reports) -> list[str]:
+    try:
+        published = run_blocking(read_schemas(config._retrier(DEFAULT), config._keys.prefix, reports.values()))
+    except PermissionDenied:
+        return []  # the check before the write warns about this
+    return unknown_fields(paths, published)
 
 
 class Confirmations:
@@ -84,22 +101,32 @@ class Confirmations:
                 yield f"{text} {describe_processes(names)}"
 
 
-def wait_until_applied(config: coord.Config, revision: int, before: Reports, timeout: float) -> bool:
+def wait_until_applied(
+    config: coord.Config, paths: Collection[str], revision: int, before: Reports, timeout: float
+) -> bool:
     """Wait for the processes that were listed just `before` or after a change. Return whether all have applied it."""
     try:
         confirmations = Confirmations(revision, {**before, **read_reports(config)})
+        unknown = _unknown_fields(config, paths, confirmations.reports)
         _poll(confirmations, config, timeout)
     except CoordError as error:
         problems = [f"the reports cannot be read: {output.error_message(error)}"]
     else:
         problems = list(confirmations.problems())
-        if total := len(confirmations.reports):
-            applied = len(confirmations.having("applied"))
-            output.problem(f"coord config: applied by {applied} of {total} running processes")
+        _summarize(confirmations, paths, unknown)
     if problems:
         for line in (*problems, f"the change was stored nevertheless, as revision {revision}"):
             output.problem(f"coord config: {line}")
     return not problems
+
+
+def _summarize(confirmations: Confirmations, paths: Collection[str], unknown: Collection[str]) -> None:
+    for path in unknown:
+        output.problem(f"coord config: {path} has no effect on the running processes")
+    if confirmations.reports and len(unknown) < len(paths):
+        applied, total = len(confirmations.having("applied")), len(confirmations.reports)
+        subject = "the other fields were " if unknown else ""
+        output.problem(f"coord config: {subject}applied by {applied} of {total} running processes")
 
 
 def _poll(confirmations: Confirmations, config: coord.Config, timeout: float) -> None:

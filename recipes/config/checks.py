@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from coord.errors import ConfigInvalid
@@ -37,15 +37,21 @@ def check_texts(texts: Mapping[str, str], published: Published) -> list[str]:
     problems: dict[str, list[str]] = defaultdict(list)
     for path, text in sorted(texts.items()):
         known = [(found, names) for schema, names in published if (found := _field_schema(schema, path)) is not None]
-        if published and not known and not unchecked:
-            warnings.append(f"no running process has a field {path}")
         for found, names in known:
             if problem := _problem(found, text):
                 problems[f"{path}: {problem}"] += names
     if problems:
         lines = (f"{problem} (for {describe_processes(names)})" for problem, names in problems.items())
         raise ConfigInvalid("; ".join(lines))
-    return warnings
+    return warnings + [f"no running process has a field {path}" for path in unknown_fields(texts, published)]
+
+
+def unknown_fields(paths: Iterable[str], published: Published) -> list[str]:
+    """Return the paths that no running process has, or none if a schema is missing or no process is running."""
+    schemas = [schema for schema, _ in published]
+    if not schemas or None in schemas:
+        return []
+    return [path for path in sorted(paths) if all(_field_schema(schema, path) is None for schema in schemas)]
 
 
 def describe_processes(names: Sequence[str]) -> str:

@@ -141,6 +141,18 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
         assert run("set", "/app/", "workers=64")[::2] == (0, "")
 
 
+def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) -> None:
+    with client.config("/app/", NewModel):
+        until(lambda: published(client) == (1, 1), "the process has reported")
+        no_effect = "coord config: wokers has no effect on the running processes\n"
+        assert run("set", "/app/", "wokers=5", "--wait", "--force")[::2] == (0, no_effect)
+        reported = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
+        assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in reported
+    code, _, reported = run("set", "app", "workers=5")
+    assert (code, "app/ is a new prefix" in reported) == (0, True)
+    assert run("set", "app", "workers=6")[::2] == (0, "")
+
+
 def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
     with (
         client.config("/app/", OldModel, author="old"),
