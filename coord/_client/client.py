@@ -33,6 +33,7 @@ from coord._core.builder import TxnBuilder
 from coord._core.callables import async_call_listener, async_check_callback, check_inline
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.gil import require_gil
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import (
@@ -87,6 +88,7 @@ class ClientBase:
         self._namespace = to_bytes(namespace)
         self._timeout = timeout_seconds(timeout, CALL_SECONDS)
         self._history = History()
+        require_gil()
 
     def __repr__(self) -> str:
         # If the constructor failed there is no connection, but a debugger may still show the object.
@@ -166,7 +168,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         tls: Certificates for https endpoints.
 
     Raises:
-        UsageError: If the URL or an argument is malformed, or a ``file://`` folder is incomplete.
+        UsageError: If the URL or an argument is malformed, a ``file://`` folder is incomplete, or the GIL is disabled.
         NotConfigured: If no endpoint is given and the local server is not allowed.
     """
 

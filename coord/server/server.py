@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
+from coord._core.gil import require_gil
 from coord._core.version import __version__
 from coord._wire import statuses
 from coord.errors import CoordError
@@ -187,7 +188,9 @@ class Server:
             CertificateError: A certificate or key file cannot be used.
             ConfigError: The token keys cannot be used.
             DiscoveryError: Discovery failed, or the cluster is already full.
+            UsageError: The GIL is disabled.
         """
+        require_gil()
         config = self.config
         _log.info(
             "starting an etcd server",

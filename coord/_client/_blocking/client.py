@@ -91,7 +91,7 @@ class Client(ClientBase, Recipes):
         tls: Certificates for https endpoints.
 
     Raises:
-        UsageError: If the URL or an argument is malformed, or a ``file://`` folder is incomplete.
+        UsageError: If the URL or an argument is malformed, a ``file://`` folder is incomplete, or the GIL is disabled.
         NotConfigured: If no endpoint is given and the local server is not allowed.
     """
 
