@@ -667,7 +667,8 @@ def serving(
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
-    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
+    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes. A warning
+    is logged if the server is not listening after five seconds.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
     missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
@@ -679,7 +680,8 @@ def serving(
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
-    instance keeps its state until that check has finished.
+    instance keeps its state until that check has finished. If that worker is suspended or holds the GIL for longer than
+    the TTL, the server is not registered until the worker resumes or exits.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 

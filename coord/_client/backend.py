@@ -124,6 +124,11 @@ class BackendBase(Backend):
         return self._keeper.keeper
 
     @property
+    def namespace(self) -> bytes:
+        """See `Backend.namespace`."""
+        return b""
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
         """See `Backend.endpoints`."""
         return ()

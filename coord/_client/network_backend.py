@@ -74,6 +74,11 @@ class _NetworkBackend(BackendBase):
         return self._history.monitor.health.ok
 
     @property
+    def namespace(self) -> bytes:
+        """See `Backend.namespace`."""
+        return self._namespace
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
         """See `Backend.endpoints`."""
         return tuple(endpoint.address for endpoint in self._connection.core.settings.endpoints)

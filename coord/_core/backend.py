@@ -188,6 +188,11 @@ class Backend(Protocol):
         ...
 
     @property
+    def namespace(self) -> bytes:
+        """The prefix that the backend adds to all keys."""
+        ...
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
         """The addresses of the servers, as ``host:port`` or ``unix:/path``."""
         ...

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from coord._core import fork
 from coord._system import listening
 from coord.errors import UsageError
+from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 logger = logging.getLogger("coord.registry")
 
@@ -96,6 +97,18 @@ def detects_port(given: str | None) -> bool:
     return "//" not in given and _host_and_port(given)[1] is None
 
 
+def warn_not_listening(service: str, given: str | None) -> None:
+    """Log why `served_address` has returned None."""
+    ports = sorted({each.address[1] for each in listening.listeners() if each.address})
+    logger.warning(
+        "%r is not registered yet: its server is not listening on %s (TCP ports of this process: %s). If clients"
+        " connect through a proxy, give its address as 'HOST:PORT'",
+        service,
+        _advertised(given) or "a port",
+        ", ".join(map(str, ports)) or "none",
+    )
+
+
 def check_advertised(given: str | None) -> None:
     """Raise `UsageError` if the address in the argument or in the environment is malformed."""
     try:
@@ -139,9 +152,12 @@ def _own_address(wildcard: str, servers: Sequence[str]) -> str:
     return "127.0.0.1"
 
 
-def id_of_address(address: str) -> str:
+def id_of_address(address: str, layout: Layout) -> str:
     """Return an ID for the instance at this address. Hosts can share an address, such as 127.0.0.1."""
-    return re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
+    name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
+    if layout in FOREIGN_LAYOUTS and not re.fullmatch(FOREIGN_LAYOUTS[layout].id, name):
+        return str(int.from_bytes(hashlib.sha256(name.encode()).digest()[:7]))  # every layout accepts digits
+    return name
 
 
 class GunicornMaster:
@@ -180,10 +196,13 @@ class AddressLock:
     """A machine-wide lock that selects one of the processes serving an address to register it.
 
     The kernel releases it when the process dies.
+
+    Args:
+        identity: What distinguishes this registration from others. Its `repr` must be the same in every worker.
     """
 
-    def __init__(self, service: str, address: str) -> None:
-        self._name = "coord-" + hashlib.sha256(f"{service} {address}".encode()).hexdigest()
+    def __init__(self, *identity: object) -> None:
+        self._name = "coord-" + hashlib.sha256(repr(identity).encode()).hexdigest()
         self._descriptor: int | None = None
         fork.reset_in_child(self)  # a child may outlive this process
 

@@ -12,10 +12,9 @@ delayed until the instance is deregistered and clients have had time to notice.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import closing
 from math import inf
-from typing import Any, Final, Self, TypeVar, Unpack
+from typing import Any, Final, Self, Unpack
 
 from coord._core.backend import Backend, Declared
 from coord._core.coroutines import async_as_coroutine, run_async
@@ -38,14 +37,17 @@ from coord.recipes.registry.listening import (
     detects_port,
     id_of_address,
     reachable_address,
+    warn_not_listening,
 )
 from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
 
 logger = logging.getLogger("coord.registry")
-T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.1
-"""Interval for polling the listening socket and the claim."""
+"""Interval for polling the listening socket and the `AddressLock`. The kernel sends no event for either."""
+
+STARTUP_SECONDS: Final = 5.0
+"""How long a server may take to listen before a warning is logged."""
 
 MAX_PORT_CHECK_SECONDS: Final = 5.0
 """The longest interval between checks for a second port. A check visits every file descriptor, so it backs off."""
@@ -61,7 +63,8 @@ class AsyncServing(Checked):
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
-    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
+    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes. A warning
+    is logged if the server is not listening after five seconds.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
     missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
@@ -73,7 +76,8 @@ class AsyncServing(Checked):
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
-    instance keeps its state until that check has finished.
+    instance keeps its state until that check has finished. If that worker is suspended or holds the GIL for longer than
+    the TTL, the server is not registered until the worker resumes or exits.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -169,7 +173,7 @@ class AsyncServing(Checked):
     @async_as_coroutine
     async def _serve(self, backend: Backend) -> None:
         try:
-            served = await run_async(_eventually(backend, lambda: async_served_address(self._address)))
+            served = await self._wait_until_listening(backend)
             address = await async_in_thread(reachable_address, served, self._address, backend.endpoints)
 
             @async_as_coroutine
@@ -184,13 +188,25 @@ class AsyncServing(Checked):
         finally:
             self._before_sigterm.done()
 
+    async def _wait_until_listening(self, backend: Backend) -> str:
+        warn_at = backend.now() + STARTUP_SECONDS
+        while (served := async_served_address(self._address)) is None:
+            if backend.now() >= warn_at:
+                warn_not_listening(self._service, self._address)
+                warn_at = inf
+            await run_async(backend.sleep(until=backend.now() + POLL_SECONDS))
+        return served
+
     async def _register(self, backend: Backend, address: str) -> None:
-        with closing(AddressLock(self._service, address)) as claim:
+        layout = self._options.get("layout", "coord")
+        cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
+        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as claim:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not claim.take() or self._master.listening
-            await run_async(_eventually(backend, claim.take))
+            while not claim.take():
+                await run_async(backend.sleep(until=backend.now() + POLL_SECONDS))
             async_served_address(self._address)  # raises if the previous worker left because of a second port
-            options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
+            options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
             registration = AsyncRegistration(self._client, self._service, address, **options)
             registration._shared = True
             if takes_over:
@@ -222,6 +238,8 @@ class AsyncServing(Checked):
             if self._master.listening:
                 deadline = backend.now() + HANDOVER_SECONDS
                 own = (await run_async(backend.range(Get(declared.key), deadline=deadline))).first
+                if own is not None and own.lease != await run_async(declared.settled(deadline=deadline)):
+                    return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
             claim.close()
             await self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
@@ -256,9 +274,3 @@ async def _wait_for_successor(backend: Backend, claim: AddressLock, declared: De
             return
         await backend.sleep(until=backend.now() + POLL_SECONDS)
     claim.close()
-
-
-async def _eventually(backend: Backend, look: Callable[[], T | None]) -> T:
-    while not (found := look()):
-        await backend.sleep(until=backend.now() + POLL_SECONDS)  # neither the kernel nor the server sends an event
-    return found

@@ -29,13 +29,14 @@ from coord.recipes.registry.listening import (
     id_of_address,
     reachable_address,
     served_address,
+    warn_not_listening,
 )
 from coord.recipes.registry.register import RegisterOptions
 from coord.recipes.registry.serving import (
     HANDOVER_SECONDS,
     MAX_PORT_CHECK_SECONDS,
     POLL_SECONDS,
-    _eventually,
+    STARTUP_SECONDS,
     _wait_for_successor,
     logger,
 )
@@ -45,7 +46,8 @@ class Serving(Checked):
     """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
     The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
-    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes.
+    signal handler runs `drain` seconds later, so that clients stop using the server before its port closes. A warning
+    is logged if the server is not listening after five seconds.
 
     The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
     missing host or port is filled in from the socket. 0.0.0.0 is replaced by the local address of the default route,
@@ -57,7 +59,8 @@ class Serving(Checked):
     the second port appears. Under asyncio, the ports of threaded servers are ignored.
 
     Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
-    instance keeps its state until that check has finished.
+    instance keeps its state until that check has finished. If that worker is suspended or holds the GIL for longer than
+    the TTL, the server is not registered until the worker resumes or exits.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -153,7 +156,7 @@ class Serving(Checked):
     @as_coroutine
     def _serve(self, backend: Backend) -> None:
         try:
-            served = run_blocking(_eventually(backend, lambda: served_address(self._address)))
+            served = self._wait_until_listening(backend)
             address = in_thread(reachable_address, served, self._address, backend.endpoints)
 
             @as_coroutine
@@ -168,13 +171,25 @@ class Serving(Checked):
         finally:
             self._before_sigterm.done()
 
+    def _wait_until_listening(self, backend: Backend) -> str:
+        warn_at = backend.now() + STARTUP_SECONDS
+        while (served := served_address(self._address)) is None:
+            if backend.now() >= warn_at:
+                warn_not_listening(self._service, self._address)
+                warn_at = inf
+            run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
+        return served
+
     def _register(self, backend: Backend, address: str) -> None:
-        with closing(AddressLock(self._service, address)) as claim:
+        layout = self._options.get("layout", "coord")
+        cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
+        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as claim:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not claim.take() or self._master.listening
-            run_blocking(_eventually(backend, claim.take))
+            while not claim.take():
+                run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
-            options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
+            options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True
             if takes_over:
@@ -206,6 +221,8 @@ class Serving(Checked):
             if self._master.listening:
                 deadline = backend.now() + HANDOVER_SECONDS
                 own = (run_blocking(backend.range(Get(declared.key), deadline=deadline))).first
+                if own is not None and own.lease != run_blocking(declared.settled(deadline=deadline)):
+                    return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
             claim.close()
             self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.

@@ -7,6 +7,8 @@ import queue
 import signal
 import socket
 import threading
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
@@ -91,6 +93,28 @@ def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, 
         until(lambda: "several ports (80, 9464)" in caplog.text, "the error is logged")
         assert not coord_client.instances("detected")
         assert [each.address for each in coord_client.instances("named")] == ["127.0.0.1:80"]
+
+
+def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(port):
+    with (
+        coord.connect("memory://") as one,
+        coord.connect(one.endpoints[0], namespace="/other/") as other_namespace,
+        coord.connect("memory://") as other_cluster,
+        ExitStack() as stack,
+    ):
+        places: list[Any] = [(one, layout) for layout in ("coord", "go", "traefik", "skydns")]
+        for client, layout in (*places, (other_namespace, "coord"), (other_cluster, "coord")):
+            stack.enter_context(client.serving("orders", "127.0.0.1:80", layout=layout, drain=0))
+            until(partial(client.instances, "orders", layout=layout), f"{client} has it in the {layout} layout")
+
+
+def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
+    ports = iter([81] * 4)
+    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), False, "")])
+    monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 0)
+    with coord.serving("orders", ":80", drain=0):
+        until(lambda: coord_client.instances("orders"), "it is registered")
+    assert caplog.text.count("not listening on :80 (TCP ports of this process: 81)") == 1
 
 
 @pytest.mark.socket_table
