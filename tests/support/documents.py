@@ -60,8 +60,9 @@ def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
         env=environment,
     )
     assert done.returncode == 0, done.stderr
-    shows_loss = any("lost" in program.lower() for program in DOCUMENTS[path])
-    assert [line for line in done.stderr.splitlines() if not (shows_loss and " was lost: " in line)] == []
+    source = "".join(DOCUMENTS[path]).lower()
+    expected = [message for word, message in {"lost": " was lost: ", "dead": " is dead "}.items() if word in source]
+    assert [line for line in done.stderr.splitlines() if not any(each in line for each in expected)] == []
     for program in DOCUMENTS[path]:
         for said in re.findall(r"# -> (.+)$", program, re.M):
             assert said in done.stdout
