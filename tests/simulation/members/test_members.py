@@ -28,7 +28,16 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
     assert totals["dated revisions"] > 10 * SEEDS, totals
     assert all(totals[what] for what in ("disturbed foundings", "restores", "replacements", "joins")), totals
     assert all(totals[what] for what in ("early images", "late images", "dead machines", "recoveries")), totals
-    assert all(totals[what] for what in ("joins by list", "retired machines")), totals
+    assert totals["joins by list"], totals
+
+
+def test_a_removed_machine_that_starts_empty_is_not_admitted() -> None:
+    for seed in range(SEEDS):
+        counts, report = run_one(seed, fault="remove_member")
+        assert not report, report
+        if counts["retired machines"]:
+            return
+    pytest.fail("no schedule restarted a removed machine")
 
 
 def test_a_seed_is_the_same_schedule_in_every_process() -> None:
