@@ -67,12 +67,12 @@ QUEUE_BYTES: Final = {
 
 def check_turn(member: LocalMember, records: int) -> None:
     if records > RECORDS_PER_TURN:
-        raise Violation(f"one turn of the loop handled {records} records")
+        raise Violation(f"one turn of the loop handled {records} records; the limit is {RECORDS_PER_TURN}")
     sizes = queue_bytes(member.replica)
     sizes["unflushed"] = cast(LmdbBackend, member.backend).pending_bytes
     for name, size in sizes.items():
         if size > QUEUE_BYTES[name]:
-            raise Violation(f"a queue exceeds its limit: {size} bytes are {name}")
+            raise Violation(f"a queue exceeds its limit of {QUEUE_BYTES[name]} bytes: {size} bytes are {name}")
 
 
 @contextlib.contextmanager

@@ -77,7 +77,7 @@ class Clients:
             # Even without faults, a short log can make a member install a snapshot, which fails its pending writes.
             interrupted = refused.status == statuses.TIMED_OUT and self.counts["snapshots"] > 0
             expected = interrupted or refused.status == statuses.TOO_MANY_REQUESTS
-            require(not self.calm or expected, f"a request failed: {refused}")
+            require(not self.calm or expected, f"a request failed without a fault: {refused}")
 
     async def call(self, method: Method, request: Any, host: str = "") -> Any:
         """Make a call that must be linearizable: it cannot return a revision older than one that was seen before."""

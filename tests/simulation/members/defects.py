@@ -68,8 +68,8 @@ DEFECTS: Final = {
     "unsynced-founding": Defect(FirstStart, "_found", _found_without_agreeing, "two clusters exist"),
     "former-self": Defect(FirstStart, "_enter", _enter_as_former_self, _FORGOTTEN, "lose_disk"),
     "image-votes": Defect(first_start, "_is_used", lambda *_: False, _FORGOTTEN),
-    "unchecked-quorum": Defect(healing, "_quorum_problem", lambda *_: "", "waited in vain", "autoscale"),
-    "ready-as-learner": Defect(server, "wait_for_promotion", _do_not_wait, "waited in vain", "replace_in_turn"),
+    "unchecked-quorum": Defect(healing, "_quorum_problem", lambda *_: "", "timed out waiting", "autoscale"),
+    "ready-as-learner": Defect(server, "wait_for_promotion", _do_not_wait, "timed out waiting", "replace_in_turn"),
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
     "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit", "slow_disk"),
     "acknowledgement-before-sync": Defect(
@@ -77,6 +77,6 @@ DEFECTS: Final = {
     ),
     "times-not-transferred": Defect(RevisionTimes, "adopt", lambda *_: None, "has different times"),
     "unknown-leader-ignored": Defect(
-        RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain", "add_member"
+        RaftDriver, "accepts_from_unknown", lambda *_: False, "timed out waiting", "add_member"
     ),
 }

@@ -112,7 +112,10 @@ class History:
     def saw_events(self, watch: Watch, events: list[Event]) -> None:
         """Record one response. It must contain whole revisions, in order."""
         revisions = [event.revision for event in events]
-        require(revisions == sorted(revisions) and revisions[0] >= watch.end, f"{revisions} follow {watch.end - 1}")
+        require(
+            revisions == sorted(revisions) and revisions[0] >= watch.end,
+            f"expected revisions in order from {watch.end}, got {revisions}",
+        )
         watch.events += events
         watch.end = revisions[-1] + 1
         self.newest = max(self.newest, revisions[-1])
@@ -129,7 +132,9 @@ class History:
         self._check_leases()
         for watch in self.watches:
             expected = [e for e in events if watch.start <= e.revision < watch.end and e.key.startswith(watch.prefix)]
-            require(watch.events == expected, f"a watcher got other events: {set(watch.events) ^ set(expected)}")
+            require(
+                watch.events == expected, f"a watcher has missing or extra events: {set(watch.events) ^ set(expected)}"
+            )
         for key, calls in self.registers.items():
             require(is_linearizable(calls), f"the history of {key} is not linearizable: {calls}")
 
@@ -145,7 +150,7 @@ class History:
         state: dict[bytes, Event] = {}
         applied = self.base
         for revision, prefix, result in sorted(self.reads, key=lambda read: read[0]):
-            require(revision <= self.watched, f"revision {revision} was read, and is lost")
+            require(revision <= self.watched, f"revision {revision} was read, but the history ends at {self.watched}")
             while applied < revision:
                 applied += 1
                 state.update((event.key, event) for event in self.revisions[applied])

@@ -91,7 +91,7 @@ class Simulation:
     def _phase(self, waiting_for: str) -> Iterator[None]:
         self._waiting_for = waiting_for
         deadline = asyncio.get_running_loop().call_later(
-            _DEADLINE_SECONDS, lambda: require(False, f"waited in vain for {self._waiting_for}")
+            _DEADLINE_SECONDS, lambda: require(False, f"timed out waiting for {self._waiting_for}")
         )
         yield
         deadline.cancel()
@@ -178,7 +178,10 @@ class Simulation:
         for member in (machine.member for machine in machines if restored):
             assert member is not None
             require(member.state.store.get(RESTORED_KEY) is not None, "the restored data is missing")
-            require(member.state.revision == member.state.compact_revision >= EPOCH * 10**6, "revisions may repeat")
+            require(
+                member.state.revision == member.state.compact_revision >= EPOCH * 10**6,
+                f"expected a restore to raise the revision and compact up to it, got revision {member.state.revision}",
+            )
             self.history.base = self.history.newest = member.state.revision
 
     async def _disturb_founding(self) -> None:

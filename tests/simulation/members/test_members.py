@@ -24,7 +24,7 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
         assert not report, report
         totals += counts
     for what, least in {"requests": 30, "renewals": 3, "faults": 1, "large deletions": 0.2, "snapshots": 0.1}.items():
-        assert totals[what] > least * SEEDS, f"hardly any {what}: {totals}"
+        assert totals[what] > least * SEEDS, f"expected more than {least * SEEDS} {what}, got {totals}"
     assert totals["dated revisions"] > 10 * SEEDS, totals
     assert all(totals[what] for what in ("disturbed foundings", "restores", "replacements", "joins")), totals
     assert all(totals[what] for what in ("early images", "late images", "dead machines", "recoveries")), totals

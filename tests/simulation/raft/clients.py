@@ -115,9 +115,9 @@ class Clients:
         if read is None:
             return
         if index < read.index:
-            raise Violation(f"{member} answers a read with {index}, {read.index} was committed before it was asked")
+            raise Violation(f"{member} answers a read with index {index}; expected at least {read.index}")
         if member.core.term < read.term:
-            raise Violation(f"{member} of term {member.core.term} answers a read, term {read.term} had a leader")
+            raise Violation(f"{member} answers a read in term {member.core.term}, but term {read.term} had a leader")
 
     def answered(self, member: Member, state: ReadState) -> None:
         """Count a read whose read index has reached the member."""

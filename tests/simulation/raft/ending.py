@@ -54,7 +54,7 @@ class Ending:
             self._check_stability()
             return
         if simulation.events.now > self._began + 2 * LATEST + RECOVERY_TIMEOUTS * self._timeout:
-            raise Violation(f"the group does not work again: {simulation.state()}")
+            raise Violation(f"the group did not recover after the faults: {simulation.state()}")
         leader = self._leader()
         for member in (leader, simulation.some_member()):
             if member is not None and member.node is not None:
@@ -132,5 +132,5 @@ class Ending:
         steady = self._simulation.shape.core["check_quorum"]
         for member in self._simulation.insiders():
             if steady and (member.core.leader, member.core.term) != (leader, term):
-                raise Violation(f"{leader} leading term {term} was disturbed: {self._simulation.state()}")
+                raise Violation(f"expected {leader} to remain leader in term {term}, got {self._simulation.state()}")
         self.over = True

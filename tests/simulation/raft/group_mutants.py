@@ -38,7 +38,7 @@ STALE_LEADERS: dict[str, Any] = {
 @MUTANTS.enter(
     "no response to an unknown leader",
     "a member that missed a membership change has no address for the new leader",
-    "does not work again",
+    "did not recover",
     seed(6, routed=True),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -76,7 +76,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "changes overlap",
     "a second change is accepted before the first one is applied, so that two quorums may not overlap",
-    "without entry|does not work again",
+    "without entry|did not recover",
     seed(
         18,
         voters=3,
@@ -99,7 +99,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a snapshot keeps the log after it",
     "entries that conflict with the snapshot stay on disk and return after a crash",
-    "behind",
+    "log mismatch",
     seed(
         32,
         voters=3,

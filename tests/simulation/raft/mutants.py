@@ -99,7 +99,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "the leader counts itself before the sync",
     "etcd #14370: the leader's own entries count before the sync; a sole voter acknowledges writes that a crash loses",
-    "have on disk|its disk has not",
+    "have on disk|not on its disk",
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -134,7 +134,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "overwritten entries count as stable",
     "a finished sync counts for entries that replaced the written ones meanwhile",
-    "behind|have on disk|the log has a gap|Unavailable",
+    "log mismatch|have on disk|the log has a gap|Unavailable",
     seed(409),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -164,7 +164,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a vote for any log",
     "the logs are not compared, so a candidate without all committed entries is elected",
-    "without entry|committed entries change|chosen was",
+    "without entry|committed entries change|the chosen term",
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -200,7 +200,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "no lease for votes",
     "members with a leader vote for other candidates, so a partitioned or removed member deposes the leader",
-    "was disturbed",
+    "to remain leader",
     seed(3),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -210,7 +210,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "no pre-vote",
     "a partitioned member returns with a later term and deposes the leader",
-    "was disturbed",
+    "to remain leader",
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -226,7 +226,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a pre-vote raises the term",
     "a pre-vote starts a new term",
-    "was disturbed",
+    "to remain leader",
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -243,7 +243,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "leads without a quorum",
     "a leader without responses remains leader",
-    "on without a majority",
+    "without a majority",
     seed(13),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -253,7 +253,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a rejected vote contains no commit index",
     "etcd: only a leader that demoted itself knows of this change, and the others wait for its vote forever",
-    "does not work again",
+    "did not recover",
     seed(
         122,
         voters=2,
@@ -312,7 +312,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a heartbeat commits everything",
     "a heartbeat contains the leader's commit index, even if the follower may have other entries there",
-    "chosen was|a committed entry is missing",
+    "the chosen term|a committed entry is missing",
     seed(0),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -327,7 +327,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "a lost message blocks a follower forever",
     "a paused follower is not resumed by its response to a heartbeat",
-    "does not work again",
+    "did not recover",
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -347,7 +347,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter(
     "the window is never freed",
     "acknowledged messages remain in the window",
-    "does not work again",
+    "did not recover",
     seed(4),
 )
 def _(stack: contextlib.ExitStack) -> None:

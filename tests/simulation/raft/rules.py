@@ -117,20 +117,20 @@ class Rules:
                 self._check_commit(member, index)
         term = self.terms[commit]
         if commit >= log.first_index and not log.matches(commit, term):
-            raise Violation(f"{member} commits {commit} of term {log.term(commit)}, chosen was term {term}")
+            raise Violation(f"{member} commits {commit} of term {log.term(commit)}, but the chosen term is {term}")
         member.commit = commit
 
     def _check_commit(self, member: Member, index: int) -> None:
         """Check that the first member to commit an entry is the leader, and that a quorum has the entry on disk."""
         term, members = self.terms[index], self._simulation.members
         if member.leading != term:
-            raise Violation(f"{member}, who leads term {member.leading}, commits {index} of term {term} first")
+            raise Violation(f"{member} commits {index} of term {term} first, but leads term {member.leading}")
         voters = member.core.tracker.config.voters
         safe = sum(voter in members and members[voter].disk.has(index, term) for voter in voters)
         if safe <= len(voters) // 2:
-            raise Violation(f"{member} commits {index}, which {safe} of the voters {sorted(voters)} have on disk")
+            raise Violation(f"{member} commits {index}, which only {safe} of the voters {sorted(voters)} have on disk")
         if self._commits and self._commits[-1][0] > term:
-            raise Violation(f"term {term} commits {index} after term {self._commits[-1][0]} did less")
+            raise Violation(f"term {term} commits {index}, beyond the commits of the later term {self._commits[-1][0]}")
         if self._commits and self._commits[-1][0] == term:
             self._commits.pop()
         self._commits.append((term, index))
@@ -152,7 +152,7 @@ class Rules:
             return
         voters = core.tracker.config.voters
         if sum(heard.setdefault(voter, now) >= since for voter in voters) <= len(voters) // 2:
-            raise Violation(f"{member} leads term {core.term} on without a majority of {sorted(voters)}")
+            raise Violation(f"{member} still leads term {core.term} without a majority of {sorted(voters)}")
 
     # --- output of a member
 
@@ -190,7 +190,7 @@ class Rules:
         """Check that votes and acknowledgements are on disk, and that there is only one vote per term."""
         disk, term = member.disk, message.term
         if disk.hard_state.term < term:
-            raise Violation(f"{member} speaks of term {term}, its disk of {disk.hard_state.term}: {message}")
+            raise Violation(f"{member} sends term {term}, but its disk has term {disk.hard_state.term}: {message}")
         if message.kind is Kind.APP_RESP:
             # In a later term its log may have changed already. The leader then ignores the response.
             if not message.reject and term == member.term:
@@ -199,13 +199,13 @@ class Rules:
             candidate = message.to if message.kind is Kind.VOTE_RESP else member.id
             other = self._votes.setdefault((member.id, term), candidate)
             if other != candidate:
-                raise Violation(f"{member} votes for {candidate} in term {term}, and voted for {other}")
+                raise Violation(f"{member} votes for {candidate} in term {term}, but already voted for {other}")
 
     def _check_acknowledgement(self, member: Member, message: Message) -> None:
         """Check that the entry is on disk, and is the leader's. Committed ones are acknowledged without comparison."""
         index, log, leader = message.index, member.core.log, self._simulation.members.get(message.to)
         if index > member.disk.last_index():
-            raise Violation(f"{member} acknowledges {index}, its disk ends at {member.disk.last_index()}")
+            raise Violation(f"{member} acknowledges {index}, but its disk ends at {member.disk.last_index()}")
         if leader is None or leader.leading != message.term:
             return
         theirs = leader.core.log
@@ -218,16 +218,16 @@ class Rules:
         known, index = self._entries, entries[0].index
         for entry in entries:
             if entry.index != index or entry.term < before:
-                raise Violation(f"{member} has {entry} behind {index - 1} of term {before}")
+                raise Violation(f"log mismatch: {member} has {entry}; expected index {index} and term >= {before}")
             fact = (before, entry.kind, entry.data)
             if known.setdefault((index, entry.term), fact) != fact:
-                raise Violation(f"{member} has {entry} behind term {before}, others {known[index, entry.term]}")
+                raise Violation(f"log mismatch: {member} has {fact} at {index}; expected {known[index, entry.term]}")
             before = entry.term
             index += 1
 
     def _check_snapshot(self, member: Member, mark: SnapshotMetadata) -> None:
         if mark.index > self.top or self.terms[mark.index] != mark.term or self._conf_at(mark.index) != mark.conf:
-            raise Violation(f"{member} has {mark}, not what was chosen")
+            raise Violation(f"{member} has the snapshot {mark}, which does not match the committed log")
 
     def applied(self, member: Member, entry: Entry) -> None:
         """Check an entry that `member` applies.
@@ -237,14 +237,14 @@ class Rules:
         """
         index = entry.index
         if index != member.applied + 1:
-            raise Violation(f"{member} applies {index} after {member.applied}")
+            raise Violation(f"{member} applies {index}; expected {member.applied + 1}")
         first = self._done.setdefault(index, entry)
         if first is not entry and first != entry:
-            raise Violation(f"{member} applies {entry}, others {first}")
+            raise Violation(f"{member} applies {entry}, but others applied {first}")
         if index > member.commit or self.terms[index] != entry.term:
             raise Violation(f"{member} applies {entry}, which is not committed")
         if not member.disk.has(index, entry.term):
-            raise Violation(f"{member} applies {entry}, which its disk has not")
+            raise Violation(f"{member} applies {entry}, which is not on its disk")
 
     def kept(self, acknowledged: dict[int, bytes]) -> None:
         """Check that all acknowledged writes exist.
@@ -254,7 +254,7 @@ class Rules:
         """
         for index, data in acknowledged.items():
             if self._done[index].data != data:
-                raise Violation(f"write {data!r} was acknowledged at {index}, {self._done[index]} is there")
+                raise Violation(f"write {data!r} was acknowledged at {index}, but that entry is {self._done[index]}")
 
     def configured(self, member: Member, index: int) -> None:
         """Check the membership after `member` applied a change.
@@ -267,7 +267,7 @@ class Rules:
             self._conf_indexes.append(index)
             self._confs.append(member.conf)
         elif self._conf_at(index) != member.conf:
-            raise Violation(f"{member} has {member.conf} at {index}, others {self._conf_at(index)}")
+            raise Violation(f"{member} has {member.conf} at {index}, but others have {self._conf_at(index)}")
 
     def _conf_at(self, index: int) -> ConfState:
         return self._confs[max(bisect_right(self._conf_indexes, index) - 1, 0)]

@@ -18,11 +18,11 @@ NEAR = 300  # number of seeds tried, starting at the recorded one
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = runner.run_many(range(SEEDS))
     assert not totals.failures, f"seed {totals.failures[0][0]}: {totals.failures[0][1]}"
-    assert len(totals.traces) == SEEDS, "the schedules hardly differ"
+    assert len(totals.traces) == SEEDS, "expected a different schedule for each seed"
     counts = totals.counts
     assert counts["steps"] >= 2000 * SEEDS
     for what, least in {"leaders": 2, "acknowledged": 20, "reads": 30, "changes": 2, "crashes": 4}.items():
-        assert counts[what] > least * SEEDS, f"hardly any {what}: {totals}"
+        assert counts[what] > least * SEEDS, f"expected more than {least * SEEDS} {what}, got {totals}"
 
 
 def test_members_that_missed_a_membership_change_catch_up() -> None:

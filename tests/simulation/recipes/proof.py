@@ -22,7 +22,7 @@ def sampled(build: Build, seeds: int) -> Totals:
     totals = runner.run_many(build, range(seeds))
     assert not totals.failures, f"seed {totals.failures[0][0]}: {totals.failures[0][1]}"
     assert totals.leaked == 0
-    assert len(totals.traces) > seeds * 0.95, "the schedules hardly differ"
+    assert len(totals.traces) > seeds * 0.95, f"expected about {seeds} distinct schedules, got {len(totals.traces)}"
     return totals
 
 
@@ -38,7 +38,7 @@ def swept(make: sweep.Make, wanted: Callable[[sweep.Case], bool] = lambda _: Tru
         except AssertionError as failure:
             pytest.fail(f"{case}: {failure!r}")
         count += 1
-    assert count > 500, "the sweep did not visit its positions"
+    assert count > 500, f"expected more than 500 fault positions, got {count}"
     return count
 
 
@@ -86,7 +86,7 @@ def is_found(found: Mutant, seeds: int) -> None:
             except AssertionError as failure:
                 if re.search(found.shows, str(failure)):
                     return
-    pytest.fail(f"{found.story}: not seen in {seeds} schedules")
+    pytest.fail(f"{seeds} schedules did not expose this bug: {found.story}")
 
 
 def is_clean(found: Mutant, seeds: int = 10) -> None:

@@ -47,7 +47,7 @@ class SimBench:
         main = self._clients[2].start(scenario)
         try:
             while not main.over:
-                assert self.world.steps < STEP_LIMIT, "the scenario does not end"
+                assert self.world.steps < STEP_LIMIT, f"the scenario did not end within {STEP_LIMIT} steps"
                 self.world.step()
         finally:
             self.world.close()

@@ -13,7 +13,7 @@ from tests.simulation.recipes.simulator.world import Faults
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = proof.sampled(build, 400)
-    assert totals.entered > 3_000, "hardly anything was run"
+    assert totals.entered > 3_000, "too few runs started"
 
 
 def test_every_slot_is_run_when_nothing_goes_wrong() -> None:

@@ -31,7 +31,7 @@ def test_uncontended_reading_is_two_round_trips() -> None:
 
 def test_readers_do_not_wait_for_each_other() -> None:
     made = RWLockScenario(FirstChoices(), Shape(programs=("r",) * 8, hold=2.0))
-    assert requests_of(made) == 8 * 3, "somebody had to look"
+    assert requests_of(made) == 8 * 3, "expected three requests per reader, and no further read of the queue"
     assert len(made.entered) == 8
 
 

@@ -16,5 +16,5 @@ def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
             StmScenario(RandomChoices(seed), shape).run()
         except Violation as violation:
             said.add(str(violation).split(" to ")[0].split(" {")[0])
-    assert "nobody does either duty" in said
+    assert "write skew: one duty must remain, but both were deleted" in said
     assert said & {"the accounts add up", "a transaction reads"}

@@ -30,7 +30,7 @@ def test_a_world_without_work_reports_a_deadlock() -> None:
 
     client.start(wait())
     world.step()
-    with pytest.raises(Violation, match="nothing can happen"):
+    with pytest.raises(Violation, match="deadlock"):
         world.step()
     world.close()
 

@@ -47,7 +47,7 @@ def as_for_locks(stack: contextlib.ExitStack, name: str) -> None:
 @mutant(
     "the newest candidate is reported",
     "etcd #18163: the candidate that wrote last is reported as the leader, although another one leads",
-    "told of|waits with",
+    "observer reported|observer skipped|idle observer",
     TALK,
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -61,7 +61,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "only the leader's key is watched",
     "etcd clientv3 Observe: after a deletion only the first key is read again, so leaders in between are skipped",
-    "not told of|waits with",
+    "observer skipped|idle observer",
     Shape(programs=(1, 1, 1), hold=0.0, cycles=2),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -110,7 +110,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "an election without a leader is not reported",
     "IBM/etcd-java #49: an election without a leader still shows the last one",
-    "told of|waits with|does not settle",
+    "observer reported|observer skipped|idle observer|does not settle",
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = Observer._changed
@@ -124,7 +124,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "proclamations are not reported",
     "an observer that follows keys but not their values",
-    "told of|waits with",
+    "observer reported|observer skipped|idle observer",
     TALK,
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -142,7 +142,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "compaction ignored",
     "after a compaction the observer continues with new events instead of reading again",
-    "told of|waits with",
+    "observer reported|observer skipped|idle observer",
     Shape(programs=(1, 1), hold=0.0, cycles=2),
     faults=Faults(compact=8, restart=6, cut=4, crash=0, close=0),
 )
@@ -188,13 +188,13 @@ def _(stack: contextlib.ExitStack) -> None:
     "without a live lease",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    as_for_locks(stack, "no look at the clock")
+    as_for_locks(stack, "lease not checked on entry")
 
 
 @mutant(
     "a proclamation compares nothing",
     "a former leader proclaims a value, and its deleted key comes back",
-    "made .* again",
+    "recreated the deleted key",
     Shape(programs=(1, 1), hold=1.0, proclaims=True),
 )
 def _(stack: contextlib.ExitStack) -> None:
@@ -222,7 +222,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant(
     "a key is kept beyond its lease",
     "a candidate continues with the key of a lease that has ended, and never becomes the leader",
-    "do not end|nothing can happen|which is gone|waits although its own|entered without",
+    "do not end|deadlock|which is gone|waits although its own|entered without",
     Shape(programs=(1,), hold=40.0, reporters=1),
     faults=Faults(cut=6, pause=4, restart=0, compact=0, crash=0, close=0),
 )

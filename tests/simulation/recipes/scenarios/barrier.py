@@ -109,20 +109,20 @@ class BarrierScenario(Scenario):
             else:
                 arrival = self._met.get(party.key)
                 if arrival is None or arrival.position != index:
-                    raise Violation(f"{party.key!r} returned {index}, and is {arrival}")
+                    raise Violation(f"{party.key!r} returned position {index}, but the store has {arrival}")
                 self.entered.append(arrival)
 
     def _did_not_meet(self, party: KnownParty) -> None:
         if party.key in self._met:
-            raise Violation(f"{party.key!r} was met and did not say so")
+            raise Violation(f"{party.key!r} passed the barrier, but its call failed")
         self._reported.add(party.key)
 
     async def _act(self, client: SimClient, party: KnownParty) -> None:
         number = self._rounds.get(party.key)
         if number is None:
-            raise Violation("somebody acts who has not come")
+            raise Violation(f"{party.key!r} ran the action without having arrived")
         if number in self._acted:
-            raise Violation(f"round {number} has two actions")
+            raise Violation(f"the action of round {number} ran twice")
         self._acted.add(number)
         self._acting += 1
         try:
@@ -146,21 +146,21 @@ class BarrierScenario(Scenario):
                 met.append(arrival)
                 self._check_met(arrival, before)
         if met and sorted(arrival.position for arrival in met) != list(range(self.shape.parties)):
-            self._broken = f"{met} met"
+            self._broken = f"expected {self.shape.parties} parties with consecutive positions to pass, got {met}"
         reported = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"broken"}
         waits = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"waits"}
         if reported & waits:
-            self._broken = f"rounds {reported & waits} are broken for some"
+            self._broken = f"rounds {reported & waits} are broken, but some of their parties still wait"
 
     def _check_met(self, arrival: Arrival, before: Arrival | None) -> None:
         key = arrival.item.key
         self._met[key] = arrival
         if before is None or before.state not in (b"", b"waits"):
-            self._broken = f"{key!r} was met though it was {before}"
+            self._broken = f"{key!r} passed the barrier, but was not waiting: {before}"
         if key in self._reported or self._had_left(key):
-            self._broken = f"{key!r} was met though it had left"
+            self._broken = f"{key!r} passed the barrier after it had left"
         if arrival.round in self._lost:
-            self._broken = f"round {arrival.round} was met though it lost somebody"
+            self._broken = f"round {arrival.round} completed although it had lost a party"
 
     def _had_left(self, key: bytes) -> bool:
         """True if the deletion of the key was acknowledged."""
@@ -187,9 +187,9 @@ class BarrierScenario(Scenario):
         if not waiting or not watched.issuperset(waiting) or self._acting:
             return
         if state.incomplete:
-            raise Violation(f"{waiting} wait though somebody is gone")
+            raise Violation(f"{waiting} still wait although their round has lost a party")
         if len(waiting) >= self.shape.parties:
-            raise Violation(f"{waiting} wait though they are enough")
+            raise Violation(f"{waiting} still wait although enough parties have arrived")
 
     @property
     def left_behind(self) -> list[bytes]:

@@ -89,7 +89,7 @@ class CacheScenario(Scenario):
                 revision = seen.revision
                 if _values(seen) != self._stored(revision) or reported != _values(seen):
                     raise Violation(
-                        f"a cache at {revision} is {_values(seen)}, not {self._stored(revision)}; told {reported}"
+                        f"expected {self._stored(revision)} at {revision}; cached {_values(seen)}, reported {reported}"
                     )
                 for older in kept:
                     self._differ(follower, older, seen)
@@ -136,7 +136,7 @@ class CacheScenario(Scenario):
             if self._following[id(follower)].over:
                 return  # cancelled, so no caller could see it
             if backend.now() > until:
-                raise Violation(f"revision {revision} is not seen at {mirror.revision}")
+                raise Violation(f"a cache should have reached revision {revision}, but is at {mirror.revision}")
         seen = follower.snapshot
         if _values(seen) != self._stored(seen.revision):
             raise Violation(
@@ -170,7 +170,7 @@ class CacheScenario(Scenario):
     def _adds_up(self, reported: State, changes: list[CacheChange]) -> None:
         for change in changes:
             if reported.get(change.key) != _value(change.before):
-                raise Violation(f"{change} was told of what was {reported.get(change.key)!r}")
+                raise Violation(f"{change} was reported, but the previous value was {reported.get(change.key)!r}")
             reported.pop(change.key, None)
             if change.after is not None:
                 reported[change.key] = change.after.value
@@ -179,14 +179,14 @@ class CacheScenario(Scenario):
         reported = dict(self._stored(older.revision))
         self._adds_up(reported, mirror.diff(older, newer))
         if reported != self._stored(newer.revision):
-            raise Violation(f"the differences of {older} and {newer} add up to {reported}")
+            raise Violation(f"the changes from {older} to {newer} give {reported}, not the stored state")
 
     def _caches_are_the_present(self) -> None:
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if follower._watch is not None and _values(follower.snapshot) != self._past[-1][1]:
-                raise Violation(f"a cache waits at {_values(follower.snapshot)}, stored is {self._past[-1][1]}")
+                raise Violation(f"an idle cache has {_values(follower.snapshot)}; expected {self._past[-1][1]}")
 
 
 def _value(item: KeyValue | None) -> bytes | None:

@@ -50,7 +50,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         if self.level >= LONGEST:
-            raise ValueError(f"level is below {LONGEST}")
+            raise ValueError(f"level must be below {LONGEST}")
 
 
 def layers() -> Layers:
@@ -169,7 +169,9 @@ class ConfigScenario(Scenario):
             attempt.answer = "made"
             self.entered.append(name)
             if written.before != written.after and attempt.made != [written.revision]:
-                raise Violation(f"change {name} was answered with revision {written.revision}, made {attempt.made}")
+                raise Violation(
+                    f"change {name} returned revision {written.revision}, but was applied at {attempt.made}"
+                )
 
     async def _meddle(self, backend: Backend) -> None:
         """Write as etcdctl would, without retries."""
@@ -223,23 +225,23 @@ class ConfigScenario(Scenario):
         last = self._history[-1].texts if self._history else {}
         missed = [before] if last != before and self.shape.keep > 1 else []  # only the change is kept
         if [entry.texts for entry in found] != missed:
-            raise Violation(f"what was there before revision {revision}, {before}, is not in the history: {found}")
+            raise Violation(f"expected the history to record {missed} before revision {revision}, got {found}")
         if any(self._stored(entry.revision) != entry.texts for entry in found):
-            raise Violation(f"{found} were not the state at their revision")
+            raise Violation(f"the history entries {found} differ from the stored state at their revisions")
         if own.texts != after or own.revision != revision:
-            raise Violation(f"the history says {own}, revision {revision} is {after}")
+            raise Violation(f"the history has {own}; expected {after} at revision {revision}")
         if set(own.changed) != set(changed_fields(before, after)):
-            raise Violation(f"the history says that {own.changed} changed, it was {changed_fields(before, after)}")
+            raise Violation(f"the history lists {own.changed} as changed; expected {changed_fields(before, after)}")
         self._history += made
         attempt = self._attempts[own.author]
         attempt.made.append(revision)
         if len(attempt.made) > 1 or attempt.answer == "refused":
-            raise Violation(f"change {own.author} was made at {attempt.made}, its answer is {attempt.answer!r}")
+            raise Violation(f"change {own.author} was applied too often: at {attempt.made}, result {attempt.answer!r}")
         if attempt.goal is not None:
             if after != attempt.goal:
-                raise Violation(f"a rollback to {attempt.goal} made {after}")
+                raise Violation(f"a rollback stored {after}; expected {attempt.goal}")
         elif _counts(after) != (_counts(before)[0] + 1,) * 2:
-            raise Violation(f"change {own.author} made {after} of {before}: an update is lost, or half of one")
+            raise Violation(f"change {own.author} should increment both counts of {before}, but stored {after}")
 
     # --- what must be true of every view
 
@@ -250,15 +252,15 @@ class ConfigScenario(Scenario):
         seen = follower.snapshot
         if KEYS.field_texts(seen.items.values()) != self._stored(seen.stored_revision):
             raise Violation(
-                f"a view at revision {seen.stored_revision} is not {self._stored(seen.stored_revision)}: {seen.items}"
+                f"a view at {seen.stored_revision} has {seen.items}; expected {self._stored(seen.stored_revision)}"
             )
         if seen.valid:
             stored = self._stored(seen.revision)
             count, twin = _counts(stored)
             if not _is_valid(stored) or seen.texts != stored or (seen.value.count, seen.value.twin) != (count, twin):
-                raise Violation(f"a view shows {seen.value} for revision {seen.revision}, which is {stored}")
+                raise Violation(f"a view shows {seen.value} at revision {seen.revision}, but the store had {stored}")
         if (seen.error is None) != _is_valid(self._stored(seen.stored_revision)):
-            raise Violation(f"a view says {seen.error!r} of {self._stored(seen.stored_revision)}")
+            raise Violation(f"a view wrongly reports error={seen.error!r} for {self._stored(seen.stored_revision)}")
 
     def _views_are_the_present(self) -> None:
         """Check that no waiting follower has missed a change."""
@@ -272,9 +274,9 @@ class ConfigScenario(Scenario):
         seen, now = follower.snapshot, self._past[-1][1]
         newest = [state for _, state in self._past if _is_valid(state)][-1]
         if KEYS.field_texts(seen.items.values()) != now:
-            raise Violation(f"a view waits at {seen}, stored is {now}")
+            raise Violation(f"an idle view has {seen}; expected {now}")
         if seen.error is None and seen.texts != newest:
-            raise Violation(f"a view shows {seen.texts}, the newest valid state is {newest}")
+            raise Violation(f"a view shows {seen.texts}; expected the newest valid state, {newest}")
 
     # --- running
 
@@ -290,10 +292,10 @@ class ConfigScenario(Scenario):
         """
         for name, attempt in self._attempts.items():
             if attempt.answer == "made" and not attempt.made and attempt.goal is None:
-                raise Violation(f"change {name} was answered and never made")
+                raise Violation(f"change {name} reported success, but was never applied")
         stored = [_parsed(item) for item in self._history_items()]
         if stored != self._history[-len(stored) :] or len(stored) != min(len(self._history), self.shape.keep):
-            raise Violation(f"the history is {stored}, made was {self._history}")
+            raise Violation(f"the history is {stored}; expected the last {self.shape.keep} of {self._history}")
         self._views_are_the_present()
 
     def _history_items(self) -> list[KeyValue]:
@@ -338,7 +340,7 @@ def _is_valid(state: State) -> bool:
 def _parsed(item: KeyValue) -> HistoryEntry:
     entry = parse_entry(item)
     if entry is None:
-        raise Violation(f"{item} is no entry of a history")
+        raise Violation(f"expected a history entry, got {item}")
     return entry
 
 

@@ -93,7 +93,7 @@ class CounterScenario(Scenario):
                 self.timeouts += 1
             else:
                 if self._made.get(by) != reported:
-                    raise Violation(f"a call was told {reported}, and made {self._made.get(by)}")
+                    raise Violation(f"a call returned {reported}; expected {self._made.get(by)}")
                 self.entered.append(reported)
                 added += 1
             await backend.sleep(until=backend.now() + shape.rest)
@@ -111,7 +111,7 @@ class CounterScenario(Scenario):
         self.timeouts += 1
         self._never.add(by)
         if self._made.get(by) is not None:
-            raise Violation(f"{by} was added, and its caller was told that it was not")
+            raise Violation(f"{by} was added, but its call reported that it was not")
 
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         is_update = any(event.item.key.startswith(RECEIPTS) for event in events)  # a fold has no receipt
@@ -136,14 +136,14 @@ class CounterScenario(Scenario):
 
     def _restart(self, ends: float) -> None:
         if math.inf > self._ends > self.world.clock.now():
-            raise Violation("the counter restarted early")
+            raise Violation("the counter was reset before the end of its period")
         self._value, self._ends = START, ends
 
     def _add(self, by: int) -> None:
         if by <= 0 or by & (by - 1) or by in self._made:
-            raise Violation(f"{by} was added to {self._value}, which is no call's or one's second change")
+            raise Violation(f"{by} was added to {self._value}, but no call requested it, or it was applied twice")
         if by in self._never and self._fits(self._value + by):
-            raise Violation(f"{by} was added after its caller was told that it was not")
+            raise Violation(f"{by} was added after its call reported that it was not")
         self._made[by] = None
         if self._fits(self._value + by):
             self._value = self._made[by] = self._value + by

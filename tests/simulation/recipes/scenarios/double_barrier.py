@@ -88,7 +88,7 @@ class DoubleBarrierScenario(Scenario):
             own = member.ticket.key  # It may still exist, because the deletion is retried until it is acknowledged.
             inside = [key for key, value in self._stored.items() if value == member.group and key != own]
             if inside:
-                raise Violation(f"{own!r} is out before {inside}")
+                raise Violation(f"{own!r} left the barrier while {inside} were still inside")
 
     def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         let_in = []
@@ -99,12 +99,12 @@ class DoubleBarrierScenario(Scenario):
                 if event.item.value.startswith(b"in "):
                     let_in.append((key, before))
         if let_in and len(let_in) != self.shape.parties:
-            self._broken = f"{len(let_in)} were let in, not {self.shape.parties}"
+            self._broken = f"{len(let_in)} parties were admitted; expected {self.shape.parties}"
         for key, before in let_in:
             if before is None or not before.startswith(b"waits "):
-                self._broken = f"{key!r} was let in though it was {before!r}"
+                self._broken = f"{key!r} was admitted, but was not waiting: {before!r}"
             if self._had_left(key):
-                self._broken = f"{key!r} was let in though it had left"
+                self._broken = f"{key!r} was admitted after it had left"
 
     def _had_left(self, key: bytes) -> bool:
         """True if the deletion of the key was acknowledged."""
@@ -130,7 +130,7 @@ class DoubleBarrierScenario(Scenario):
         }
         waiting = [key for key, value in self._stored.items() if value.startswith(b"waits ")]
         if len(waiting) >= self.shape.parties and watched.issuperset(waiting):
-            raise Violation(f"{waiting} wait though they are enough")
+            raise Violation(f"{waiting} still wait although enough parties have arrived")
 
     @property
     def left_behind(self) -> list[bytes]:

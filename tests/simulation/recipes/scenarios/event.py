@@ -87,7 +87,9 @@ class EventScenario(Scenario):
                 self.timeouts += 1
                 continue
             if not self._is_set and self._last_set < began:
-                raise Violation(f"passed an event that was clear from {self._last_set} on, waiting since {began}")
+                raise Violation(
+                    f"a wait that began at {began} returned, but the event was last set at {self._last_set}"
+                )
             self.entered.append(self.world.server.machine.revision)
             await backend.sleep(until=backend.now() + self.shape.hold)
 
@@ -105,7 +107,7 @@ class EventScenario(Scenario):
     def check(self) -> None:
         """An acknowledged change is in effect."""
         if self._sure is not None and self._is_set != (self._sure == SET):
-            raise Violation(f"it was made {self._sure!r} and is not")
+            raise Violation(f"the state {self._sure!r} was acknowledged, but the store has {self._state!r}")
 
     def _check_no_missed_wakeup(self) -> None:
         for client in self.world.clients:

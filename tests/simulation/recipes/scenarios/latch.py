@@ -88,7 +88,7 @@ class LatchScenario(Scenario):
             self.timeouts += 1
             return
         if self._left:
-            raise Violation(f"passed while {self._left} are left")
+            raise Violation(f"a wait returned at count {self._left}; expected 0")
         self.entered.append(0)
 
     @property
@@ -100,14 +100,14 @@ class LatchScenario(Scenario):
         """Check that the count is within the possible range."""
         most, least = (max(0, self.shape.count - counted) for counted in (self._done, self._possible))
         if not least <= self._left <= most:
-            raise Violation(f"{self._left} are left, and not {least} to {most}")
+            raise Violation(f"the count is {self._left}; expected {least} to {most}")
 
     def _check_no_missed_wakeup(self) -> None:
         for client in self.world.clients:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if client.backend.hub.watchers and not self._left:
-                raise Violation(f"client {client.index} waits though nothing is left")
+                raise Violation(f"client {client.index} still waits although the count is 0")
 
     @property
     def left_behind(self) -> list[bytes]:

@@ -186,7 +186,7 @@ class MembershipScenario(KeptScenario):
                 if {each: each.revision for each in reported.values()} != {
                     each: each.revision for each in monitor.members
                 }:
-                    raise Violation(f"a monitor told {reported}, those of {monitor.snapshot} came later")
+                    raise Violation(f"a monitor reported {reported}; expected the revisions of {monitor.snapshot}")
         finally:
             monitor.close()
 
@@ -194,7 +194,7 @@ class MembershipScenario(KeptScenario):
         found = await AsyncParty(SimOwner(client), PARTY).wait(count, timeout=None)
         values = {member.key: member._encode() for member in found}
         if len(values) < count or values not in [state for _, state in self._past]:
-            raise Violation(f"who waited for {count} got {found}, which was never so")
+            raise Violation(f"a wait for {count} members returned {found}: too few, or never stored together")
 
     # --- what must be true
 
@@ -212,7 +212,7 @@ class MembershipScenario(KeptScenario):
             says = json.loads(event.item.value)
             if says.get("leaving"):
                 if (key, says["metadata"]["cycle"]) not in self._left:
-                    raise Violation(f"{key!r} said goodbye and did not leave")
+                    raise Violation(f"{key!r} is marked as leaving, but its member has not left")
                 if before is not None:
                     self._happened.append((revision, MonitorEventKind.LEFT, key))
                 continue
@@ -246,9 +246,9 @@ class MembershipScenario(KeptScenario):
         if event.kind is MonitorEventKind.MISSED:
             self.missed += 1
             if monitor.reads == 1:
-                raise Violation(f"a monitor that saw everything missed {key!r}")
+                raise Violation(f"a monitor reported {key!r} as missed, although it received every event")
         if event.kind is MonitorEventKind.VANISHED and (event.revision, event.kind, key) not in self._happened:
-            raise Violation(f"{event} is told, and nobody saw how it went")
+            raise Violation(f"{event} was reported, but the member did not vanish at that revision")
 
     def _is_whole(self, monitor: SimMonitor, heard: list[tuple[int, MonitorEventKind, bytes]]) -> None:
         if monitor.reads > 1:
@@ -257,16 +257,16 @@ class MembershipScenario(KeptScenario):
         if sorted(heard, key=_place) != sorted(happened, key=_place) or heard != sorted(
             heard, key=lambda each: each[0]
         ):
-            raise Violation(f"a monitor heard {heard}, what happened was {happened}")
+            raise Violation(f"a monitor reported {heard}; expected {happened}")
 
     def _is_exact(self, follower: PartyMirrorBase[Any], reported: dict[bytes, PartyMember], before: int) -> None:
         known, revision = follower.snapshot, follower.snapshot.revision
         if revision < before:
-            raise Violation(f"a view went back to revision {revision}")
+            raise Violation(f"a view went back from revision {before} to {revision}")
         if _values(known) != self._stored(revision):
-            raise Violation(f"a view at revision {revision} is {known}, stored was {self._stored(revision)}")
+            raise Violation(f"a view at revision {revision} has {known}; expected {self._stored(revision)}")
         if _values(reported) != _values(known):
-            raise Violation(f"what was told adds up to {reported}, the view is {known}")
+            raise Violation(f"the reported changes add up to {reported}, but the view has {known}")
 
     def _views(self) -> list[tuple[SimClient, PartyMirrorBase[Any]]]:
         return [*self._parties, *self._monitors]
@@ -277,7 +277,7 @@ class MembershipScenario(KeptScenario):
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if follower._watch is not None and _values(follower.snapshot) != self._now_stored:
-                raise Violation(f"a view waits at {follower.snapshot}, stored is {self._now_stored}")
+                raise Violation(f"an idle view has {follower.snapshot}; expected {self._now_stored}")
 
     def _is_there(self, membership: AsyncMembership) -> None:
         declared: Any = membership._declared
@@ -288,7 +288,7 @@ class MembershipScenario(KeptScenario):
         if lease in self.world.revoked or may_be_overwritten(declared._declaration):
             return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
-            raise Violation(f"{key!r} is settled and not stored")
+            raise Violation(f"{key!r} was reported as stored, but does not exist")
 
     # --- running
 
@@ -302,7 +302,7 @@ class MembershipScenario(KeptScenario):
         suspects, self._suspects = self._suspects, []
         for item in suspects:
             if item.lease in self.world.server.machine.lessor:
-                raise Violation(f"{item.key!r} was deleted without a goodbye")
+                raise Violation(f"{item.key!r} was deleted without being marked as leaving")
 
     def _forget(self) -> None:
         world = self.world
@@ -323,11 +323,11 @@ class MembershipScenario(KeptScenario):
             Violation: If the check fails.
         """
         if self._now_stored != self._expected():
-            raise Violation(f"stored is {self._now_stored}, joined are {self._expected()}")
+            raise Violation(f"the store has {self._now_stored}; expected the members {self._expected()}")
         self._all_is_seen()
         alive = [each for each in self._waiting if not each.client.crashed and not each.client.closing]
         if len(self._now_stored) >= self.shape.waits and not all(each.over for each in alive):
-            raise Violation(f"somebody waits for {self.shape.waits}, stored is {self._now_stored}")
+            raise Violation(f"a call still waits for {self.shape.waits} members, but the store has {self._now_stored}")
 
     def _expected(self) -> State:
         return {
@@ -351,7 +351,7 @@ class MembershipScenario(KeptScenario):
 
 def _add(reported: dict[bytes, PartyMember], member: PartyMember, what: object, *, joins: bool, goes: bool) -> None:
     if joins != (member.key not in reported):
-        raise Violation(f"{what} was told of what was {reported.get(member.key)}")
+        raise Violation(f"{what} is inconsistent with the previous report, {reported.get(member.key)}")
     if goes:
         del reported[member.key]
     else:

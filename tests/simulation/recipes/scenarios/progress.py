@@ -163,20 +163,20 @@ class ProgressScenario(KeptScenario):
         for part in seen.parts:
             said = self._said.get(part.run.id)
             if part.state in ENDED and (said is None or said != part):
-                raise Violation(f"{part} is shown, its worker said {said}")
+                raise Violation(f"a follower shows {part}, but the worker reported {said}")
             over = ended.get(part.run)
             if over is not None and over != part:
-                raise Violation(f"{over} is shown as {part}")
+                raise Violation(f"a follower shows {part}, but that run already ended as {over}")
             if part.state in ENDED:
                 ended[part.run] = part
             was = known.get(part.name)
             if was is not None and part.run < was.run:
-                raise Violation(f"{was} was begun after {part}, which is shown")
+                raise Violation(f"a follower went back from {was} to the earlier run {part}")
             fresh = was is None or was.run != part.run or was.state is not part.state
             if part.state is PartState.VANISHED and fresh:
                 self.vanished += 1
                 if (seen.revision, part.key) not in self._went:
-                    raise Violation(f"{part} is shown, its key did not go at revision {seen.revision}")
+                    raise Violation(f"a follower shows {part}, but its key was not deleted at revision {seen.revision}")
 
     def _shown_by(self, items: dict[bytes, KeyValue]) -> dict[str, ProgressPart]:
         mirror = StatusMirror(self.world.clients[0].backend, KEYS)
@@ -191,7 +191,7 @@ class ProgressScenario(KeptScenario):
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if follower._watch is not None and not self._is_shown(mirror, there):
-                raise Violation(f"a follower waits at {mirror.status}, stored is {there}")
+                raise Violation(f"an idle follower has {mirror.status}; expected {there}")
 
     def _is_shown(self, mirror: StatusMirror, there: dict[str, ProgressPart]) -> bool:
         """Stored workers must be shown. For the others, only the outcome is shown."""
@@ -214,7 +214,7 @@ class ProgressScenario(KeptScenario):
             part = parse_part(KEYS, item)
             assert part is not None  # it parsed as a part before
             if item.lease in self.world.server.machine.lessor and part.run.id not in self._begun():
-                raise Violation(f"{item.key!r} was deleted, and nobody said how it ended")
+                raise Violation(f"{item.key!r} was deleted without a final report")
 
     def _begun(self) -> set[str]:
         return {worker.part.run.id for _, worker in self._workers if worker._closed and worker.part.state not in ENDED}
@@ -229,13 +229,13 @@ class ProgressScenario(KeptScenario):
         for part in self._written:
             item = self._items.get(part.ended_key)
             if item is None or parse_part(KEYS, item) != part:
-                raise Violation(f"{part} was written, stored is {item}")
+                raise Violation(f"{part} was written, but the store has {item}")
         for client, worker in self._workers:
             if worker._closed or client.crashed or client.closing:
                 continue
             item = self._items.get(worker.part.key)
             if item is None or parse_part(KEYS, item) != worker.part:
-                raise Violation(f"the newest report is {worker.part}, stored is {item}")
+                raise Violation(f"the newest report is {worker.part}, but the store has {item}")
 
     @property
     def left_behind(self) -> list[bytes]:

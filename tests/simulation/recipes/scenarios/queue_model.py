@@ -115,14 +115,18 @@ class QueueModel:
         self._met = self._met or self.met
         for name, job in self.jobs.items():
             if len(job.places) != (not job.done):
-                raise Violation(f"job {name} stands in {sorted(job.places)}, done: {job.done}")
+                raise Violation(
+                    f"job {name} is stored in {sorted(job.places)}, done: {job.done}; expected one place until done"
+                )
         live = [(job.unique, name) for name, job in self.jobs.items() if job.unique and job.places - {"dead"}]
         if sorted(live) != sorted(self.unique.items()):
-            raise Violation(f"the unique keys are {self.unique}, and the jobs that have one are {live}")
+            raise Violation(f"the unique keys are {self.unique}; expected {live}")
         for taker, name in self.takers.items():
             job = self.jobs[name]
             if job.taker != taker or "taken" not in job.places:
-                raise Violation(f"{taker} has job {name}, which {job.taker} took and stands in {sorted(job.places)}")
+                raise Violation(
+                    f"{taker} claims job {name}, but its owner is {job.taker} and it is stored in {sorted(job.places)}"
+                )
 
     @property
     def met(self) -> bool:
@@ -136,11 +140,11 @@ class QueueModel:
     def _has_room(self) -> None:
         alive = sum(not job.done and name not in self.deliveries for name, job in self.jobs.items())
         if self.rules.capacity is not None and alive > self.rules.capacity:
-            raise Violation(f"{alive} jobs where there is room for {self.rules.capacity}")
+            raise Violation(f"the queue has {alive} jobs, but its capacity is {self.rules.capacity}")
 
     def _moved(self, state: bytes) -> None:
         if state == b"open" and not (self._met or self.reported):
-            raise Violation("the gate opened by itself, and what it waits for was never there")
+            raise Violation("the gate opened although its condition was never met")
         self.open = state == b"open"
         self._met = False
 
@@ -189,7 +193,7 @@ class QueueModel:
         if latest < self._until.get(key, 0):
             raise Violation(f"{facts['job']} was put under {key!r}, which is remembered until {self._until[key]}")
         if self.jobs[str(facts["job"])].key != key:
-            raise Violation(f"{facts['job']} is remembered as put under {key!r}")
+            raise Violation(f"the deduplication key {key!r} refers to {facts['job']}, which has another key")
         self._until[key] = int(facts["until"])
 
     def _stands(self, name: str, place: str) -> None:
@@ -204,9 +208,11 @@ class QueueModel:
             job.tries -= 1
             job.interruptions += job.received == job.taker
             if job.interruptions > 3 or facts.get("interruptions", 0) != job.interruptions:
-                raise Violation(f"job {name} was interrupted {job.interruptions} times, stored is {facts}")
+                raise Violation(
+                    f"job {name} was interrupted {job.interruptions} times (limit 3); the store has {facts}"
+                )
         if self.limit is not None and job.tries >= self.limit:
-            raise Violation(f"job {name} comes back after {job.tries} tries of {self.limit}")
+            raise Violation(f"job {name} was requeued after {job.tries} tries; the limit is {self.limit}")
         job.order = job.order or revision
         job.priority = priority
 
@@ -217,9 +223,9 @@ class QueueModel:
         job.taker = str(facts["by"])
         self.deliveries.append(name)
         if facts["tries"] != job.tries:
-            raise Violation(f"job {name} was taken {job.tries} times, stored is {facts['tries']}")
+            raise Violation(f"job {name} was taken {job.tries} times, but the store has {facts['tries']}")
         if name not in ready:
-            raise Violation(f"job {name} was taken and is not ready")
+            raise Violation(f"job {name} was taken although it was not ready")
         if not self.open:
             raise Violation(f"job {name} was taken while the gate was closed")
 

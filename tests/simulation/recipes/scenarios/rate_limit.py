@@ -124,7 +124,7 @@ class RateLimitScenario(Scenario):
                 tokens += grant.tokens * (grant.began >= start)
                 length = grant.ended - start + skew + EDGE
                 if tokens and tokens > rate.burst + rate.per_second * length:
-                    raise Violation(f"{tokens} tokens in {length} s")
+                    raise Violation(f"{tokens} tokens in {length} s exceed {rate}")
 
 
 def build(seed: int) -> RateLimitScenario:

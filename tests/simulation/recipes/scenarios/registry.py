@@ -213,7 +213,7 @@ class RegistryScenario(KeptScenario):
             while True:
                 changes = await follower.next(None)
                 if follower.from_file:
-                    raise Violation("a view takes what it read for what was in its file")
+                    raise Violation("a view has read the store, but still reports that its data is from the file")
                 self._adds_up(reported, changes)
                 if follower.snapshot.revision < revision:
                     raise Violation(f"a view went back from revision {revision}")
@@ -254,7 +254,7 @@ class RegistryScenario(KeptScenario):
         for change in changes:
             key = change.instance.key
             if (change.kind is ChangeKind.JOINED) != (key not in reported):
-                raise Violation(f"{change} was told of what was {reported.get(key)}")
+                raise Violation(f"{change} is inconsistent with the previous report, {reported.get(key)}")
             if change.kind is ChangeKind.LEFT:
                 del reported[key]
             else:
@@ -263,9 +263,9 @@ class RegistryScenario(KeptScenario):
     def _is_exact(self, follower: CountingFollower, reported: dict[bytes, Instance]) -> None:
         known, revision = follower.snapshot, follower.snapshot.revision
         if _values(known) != self._stored(revision):
-            raise Violation(f"a view at revision {revision} is {known}, stored was {self._stored(revision)}")
+            raise Violation(f"a view at revision {revision} has {known}; expected {self._stored(revision)}")
         if _values(reported) != _values(known):
-            raise Violation(f"what was told adds up to {reported}, the view is {known}")
+            raise Violation(f"the reported changes add up to {reported}, but the view has {known}")
         self._retains_only_vanished(follower)
 
     def _retains_only_vanished(self, follower: CountingFollower) -> None:
@@ -275,7 +275,7 @@ class RegistryScenario(KeptScenario):
         gone = self._closed_before(follower.snapshot.revision) if follower.reads == 1 else frozenset()
         wrong = [key for key in retained if key in follower.snapshot or key in gone or key == self._gone.key]
         if wrong:
-            raise Violation(f"a view keeps {wrong}, which did not vanish")
+            raise Violation(f"a view may retain only vanished instances, but retains {wrong}")
 
     def _views_are_the_present(self) -> None:
         """Check that no waiting follower has missed a change."""
@@ -283,7 +283,7 @@ class RegistryScenario(KeptScenario):
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if follower._watch is not None and _values(follower.snapshot) != self._now_stored:
-                raise Violation(f"a view waits at {follower.snapshot}, stored is {self._now_stored}")
+                raise Violation(f"an idle view has {follower.snapshot}; expected {self._now_stored}")
 
     def _is_there(self, registration: SimRegistration) -> None:
         declaration: Any = registration._declared
@@ -297,7 +297,7 @@ class RegistryScenario(KeptScenario):
         if lease in self.world.revoked or may_be_overwritten(declaration):
             return  # not yet detectable, or rewritten once no late request can arrive
         if key not in self._now_stored:
-            raise Violation(f"{key!r} is settled and not stored")
+            raise Violation(f"{key!r} was reported as stored, but does not exist")
 
     def _the_dead_leave(self) -> None:
         world, now = self.world, self.world.clock.now()
@@ -321,7 +321,7 @@ class RegistryScenario(KeptScenario):
     def _has_no_keys(self, client: SimClient) -> None:
         for key, (owner, _) in self._kept.items():
             if owner is client and key in self._now_stored:
-                raise Violation(f"{key!r} is still there long after client {client.index} died")
+                raise Violation(f"{key!r} should have expired after client {client.index} died, but still exists")
 
     # --- running
 
@@ -342,13 +342,13 @@ class RegistryScenario(KeptScenario):
             Violation: If the check fails.
         """
         if self._now_stored != self._expected():
-            raise Violation(f"stored is {self._now_stored}, registered {self._expected()}")
+            raise Violation(f"the store has {self._now_stored}; expected the instances {self._expected()}")
         self._views_are_the_present()
 
     def _is_as_healthy_as_checked(self) -> None:
         for registration, checker in self._checked():
             if (registration.instance.state == UP) is not checker.up:
-                raise Violation(f"{registration.instance} has the check results {checker.results}")
+                raise Violation(f"the state of {registration.instance} contradicts its checks: {checker.results}")
 
     def _checked(self) -> list[tuple[SimRegistration, SimHealthChecker]]:
         """Return the registrations of live processes whose checks are still running."""

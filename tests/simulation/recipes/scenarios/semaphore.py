@@ -68,7 +68,7 @@ class SemaphoreScenario(Contention):
         for event in events:
             if event.kind is EventKind.PUT:
                 if event.item.version > 1:
-                    raise Violation(f"{event.item.key!r} was written again")
+                    raise Violation(f"{event.item.key!r} was written {event.item.version} times; expected once")
                 self._demands[event.item.key] = json.loads(event.item.value)
 
     # --- what must be true

@@ -93,7 +93,7 @@ class StmScenario(Scenario):
             has[key] = int(item.value) if item is not None else 0
             await self._think(client)
         if self.shape.isolation != "repeatable_reads" and sum(has.values()) != MONEY * 3:
-            raise Violation(f"a transaction reads {has}")
+            raise Violation(f"a transaction reads {has}; expected a total of {MONEY * 3}")
         if source != target:
             attempt.write(Put(source, b"%d" % (has[source] - 1)))
             attempt.write(Put(target, b"%d" % (has[target] + 1)))
@@ -139,7 +139,7 @@ class StmScenario(Scenario):
             self._undone.add(mark)
         else:
             if self._times[mark] != 1:
-                raise Violation(f"{mark!r} returned and was done {self._times[mark]} times")
+                raise Violation(f"{mark!r} succeeded and was applied {self._times[mark]} times; expected once")
 
     async def _disturb(self, client: SimClient) -> None:
         for _ in range(self.shape.each * 2):
@@ -159,9 +159,9 @@ class StmScenario(Scenario):
                 self._times[key] += 1
         total = sum(int(self._stored[key]) for key in ACCOUNTS)
         if total != MONEY * 3:
-            self._broken = f"the accounts add up to {total}"
+            self._broken = f"the accounts add up to {total}; expected {MONEY * 3}"
         if not any(key in self._stored for key in DUTIES):
-            self._broken = "nobody does either duty"
+            self._broken = "write skew: one duty must remain, but both were deleted"
 
     def check(self) -> None:
         """Check the invariants, and that no transaction was applied twice or after it had failed."""
@@ -170,7 +170,7 @@ class StmScenario(Scenario):
         twice = [mark for mark, times in self._times.items() if times > 1]
         wrong = twice + [mark for mark in self._undone if self._times[mark]]
         if wrong:
-            raise Violation(f"{wrong} were done twice, or though they were not")
+            raise Violation(f"{wrong} were applied twice, or applied after reporting a failure")
 
 
 def build(seed: int) -> StmScenario:

@@ -109,9 +109,7 @@ class TopicScenario(Scenario):
                 self._denied.add(value)
                 continue
             if self._published.get(revision) != value:
-                raise Violation(
-                    f"{value!r} is said to be revision {revision}, that is {self._published.get(revision)!r}"
-                )
+                raise Violation(f"expected {value!r} at revision {revision}, got {self._published.get(revision)!r}")
             await backend.sleep(until=backend.now() + self.shape.pause)
 
     async def _read(self, client: SimClient, start: int | None, turns: int) -> None:
@@ -135,7 +133,7 @@ class TopicScenario(Scenario):
             self.gaps += 1
             reading.gaps.append((missed.from_revision, missed.to_revision))
             if missed.to_revision > self._floor or missed.to_revision not in self._published:
-                raise Violation(f"{missed}, trimmed is {self._floor}") from missed
+                raise Violation(f"expected a gap that ends at a message up to {self._floor}, got: {missed}") from missed
         else:
             self.entered.append(message)
             reading.got.append(message)
@@ -147,35 +145,37 @@ class TopicScenario(Scenario):
             if key == KEYS.trimmed:
                 before, self._floor = self._floor, KEYS.parse_trimmed(event.item)
                 if self._floor < before:
-                    raise Violation(f"trimmed goes back from {before} to {self._floor}")
+                    raise Violation(f"the trimmed revision went back from {before} to {self._floor}")
             elif key.startswith(KEYS.start) and event.kind is EventKind.PUT:
                 if event.item.value in self._published.values():
                     raise Violation(f"{event.item.value!r} was published twice")
                 if event.item.value in self._denied:
-                    raise Violation(f"{event.item.value!r} was published, and its publisher told that it was not")
+                    raise Violation(f"{event.item.value!r} was published, but its call reported that it was not")
                 self._published[revision] = event.item.value
                 self._kept[key] = revision
             elif key.startswith(KEYS.start):
                 del self._kept[key]
         if self._floor >= min(self._kept.values(), default=revision + 1):
-            raise Violation(f"trimmed is {self._floor}, and there is {self._kept}")
+            raise Violation(f"the topic is trimmed up to revision {self._floor}, but still has {self._kept}")
         if len(self._kept) < min(self.shape.keep, len(self._published)):
-            raise Violation(f"{len(self._kept)} of {len(self._published)} messages are kept")
+            raise Violation(
+                f"only {len(self._kept)} of {len(self._published)} messages remain with keep={self.shape.keep}"
+            )
 
     def _is_whole(self, reading: Reading) -> None:
         """Check that every message before the reader's position was delivered or is in a gap."""
         got = {message.revision: message.value for message in reading.got}
         if sorted(got) != [message.revision for message in reading.got]:
-            raise Violation(f"revisions do not grow: {[message.revision for message in reading.got]}")
+            raise Violation(f"expected increasing revisions, got {[message.revision for message in reading.got]}")
         position = reading.reader.position or 0
         for revision, value in self._published.items():
             if not reading.start <= revision < position:
                 continue
             in_gap = any(first <= revision <= last for first, last in reading.gaps)
             if in_gap and revision in got:
-                raise Violation(f"revision {revision} was handed out and is said to be missed")
+                raise Violation(f"revision {revision} was delivered, but also reported as missed")
             if not in_gap and got.get(revision) != value and not self._is_before(reading, revision):
-                raise Violation(f"{value!r} of revision {revision} was not handed out, the position is {position}")
+                raise Violation(f"a reader at {position} skipped {value!r} of revision {revision}")
 
     def _is_before(self, reading: Reading, revision: int) -> bool:
         """Return whether a message was trimmed before a reader of all retained messages started."""
@@ -189,7 +189,9 @@ class TopicScenario(Scenario):
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
             if reading.reader._watch is not None and (reading.reader.position or 0) <= max(self._published, default=0):
-                raise Violation(f"a reader waits at {reading.reader.position}, published is {self._published}")
+                raise Violation(
+                    f"a reader waits at {reading.reader.position} despite newer messages: {self._published}"
+                )
 
     # --- running
 

@@ -28,5 +28,5 @@ class ManualClock:
             ValueError: If `instant` is in the past.
         """
         if instant < self._now:
-            raise ValueError(f"a clock never goes back: {instant} is before {self._now}")
+            raise ValueError(f"the clock cannot move back from {self._now} to {instant}")
         self._now = instant

@@ -81,7 +81,7 @@ class Scenario:
                 ending.pop()
                 continue
             if world.steps > (LOADED_STEP_LIMIT if self.load.callers else self.step_limit):
-                raise Violation(f"programs do not end: {self.left()}")
+                raise Violation(f"the programs do not end within the step limit: {self.left()}")
             self._step()
         world.budget = 0
         for client in world.clients:
@@ -89,7 +89,7 @@ class Scenario:
         until = world.clock.now() + self.settle_seconds
         while not self.settled():
             if world.at_rest or world.clock.now() > until:
-                raise Violation(f"does not settle: {self.left()}")
+                raise Violation(f"the run does not settle after its programs have ended: {self.left()}")
             self._step()
         if self.left_behind:
             raise Violation(f"keys left behind: {self.left_behind}")
@@ -99,7 +99,7 @@ class Scenario:
     def _check_bounds(self) -> None:
         server = self.world.server
         if len(keys := server.keys(b"")) > self.key_limit:
-            raise Violation(f"too many keys: {keys}")
+            raise Violation(f"expected at most {self.key_limit} keys, got {keys}")
         empty = [lease for lease in server.machine.lessor.ids() if not server.machine.lessor.keys_of(lease)]
         # A grant without a response leaves a lease that its client cannot use.
         if len(empty) > EMPTY_LEASES_PER_CLIENT * len(self.world.clients) + self.world.net.abandoned:
@@ -117,7 +117,7 @@ class Scenario:
             raise failed.error
         expected = (SimCancelled, ClosedError) if failed.client.closing else SimCancelled
         if not isinstance(failed.error, expected):
-            raise Violation(f"a program ended with {failed.error!r}") from failed.error
+            raise Violation(f"a program raised an unexpected error: {failed.error!r}") from failed.error
 
     def settled(self) -> bool:
         """Return whether the run is idle: no requests in flight, tickets to withdraw, or leases of dead processes.

@@ -278,7 +278,7 @@ class SimWorld:
         events = self._local() or self._anything()
         if not events:
             if any(not program.over and not self.waits_forever(program) for program in self.programs):
-                raise Violation("nothing can happen any more, and somebody still waits")
+                raise Violation("deadlock: a program still waits, but no further event is possible")
             self.at_rest = True
             return
         event = self.choices.pick(events)
