@@ -185,6 +185,7 @@ nav:
           - reference/api/events.md
           - reference/api/testing.md
           - reference/api/integrations.md
+      - reference/lock-behavior.md
       - reference/callbacks.md
       - reference/queues.md
       - reference/errors.md
