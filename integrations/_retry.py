@@ -40,8 +40,11 @@ class Attempts:
 
     @property
     def address(self) -> str:
-        """The URL for the current attempt."""
-        return self._tried[-1].address
+        """The host and port for the current attempt. Raises `UsageError` if the instance has a URL instead."""
+        instance = self._tried[-1]
+        if "://" in instance.address:
+            raise coord.UsageError(f"{instance.service!r} must be registered as HOST:PORT, got {instance.address!r}")
+        return instance.address
 
     def failed(self) -> None:
         """Report that the instance failed or timed out, so that it is not picked for a while."""

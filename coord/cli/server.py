@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -57,5 +58,6 @@ def run(command: Command, words: list[str]) -> None:
 
     status = serve(words)
     if {"-h", "--help"} & set(words):
-        output.verbatim(f"\nExample:\n  {command.example}")
+        with suppress(BrokenPipeError):  # the reader, such as `head`, has exited
+            output.verbatim(f"\nExample:\n  {command.example}")
     sys.exit(status)

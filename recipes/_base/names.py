@@ -52,8 +52,10 @@ def encode_name(name: str | bytes, what: str) -> bytes:
     """Validate and encode the name of `what`, such as "a lock".
 
     Raises:
-        UsageError: If the name is empty or contains a memory address.
+        UsageError: If the name is not a string, is empty or contains a memory address.
     """
+    if not isinstance(name, (str, bytes, bytearray, memoryview)):
+        raise UsageError(f"the name of {what} must be a str or bytes, got {type(name).__name__}")
     key = to_bytes(name)
     if not key:
         raise UsageError(f"the name of {what} is empty")

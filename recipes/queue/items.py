@@ -22,7 +22,8 @@ def encode_item(item: object) -> tuple[bytes, str]:
         encoded = encode_json(item)
         _check_keys(item)
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"item must be a str, bytes or JSON-serializable: {error}") from error
+        advice = "For a dataclass or a pydantic model, create the queue with model="
+        raise UsageError(f"item must be a str, bytes or JSON-serializable: {error}. {advice}") from error
     return encoded, "json"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+import warnings
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent import futures
@@ -52,10 +53,15 @@ class _WorkerBase(Checked):
     _concurrency: int
     _grace: float
 
+    def __post_init__(self) -> None:
+        text = f"the worker of queue {self._queue!r} was never started; call run() or start()"
+        self._warning = weakref.finalize(self, warnings.warn, text, RuntimeWarning, 2)
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._queue!r} concurrency={self._concurrency}>"
 
     def _launch(self, work: Callable[..., Awaitable[None]], loop: object = None) -> Background:
+        self._warning.detach()
         helpers: set[Any] = set()
         handle = self._client._background(partial(work, helpers), name=f"consume {self._queue}")
         handle.outlasts_close, handle.grace, handle.helpers = True, self._grace, helpers

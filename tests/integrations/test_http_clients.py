@@ -259,3 +259,8 @@ def test_an_instance_has_the_certificate_of_its_service(
             send("POST", SAFE_URL.replace("orders", "bills"))
         assert send("POST", SAFE_URL) == "ok"
         shop.shutdown()
+
+
+def test_an_instance_with_a_url_is_named_in_the_error(coord_client: coord.Client, send: Send) -> None:
+    with coord_client.register("orders", f"http://{NOT_LISTENING}"), pytest.raises(coord.UsageError, match="HOST:PORT"):
+        send("GET")

@@ -294,3 +294,14 @@ def test_a_name_with_a_memory_address_is_refused(recipe: str) -> None:
         getattr(client, recipe)("payment at 0xdeadbeef")
         with pytest.raises(UsageError, match="memory address"):
             getattr(client, recipe)(f"sync-{object()}")
+
+
+@pytest.mark.parametrize("recipe", ["lock", "locks", "election", "counter", "queue"])
+def test_a_name_that_is_not_a_string_is_refused(recipe: str) -> None:
+    with coord.connect("memory://") as client, pytest.raises(UsageError, match=r"the name of .* got int"):
+        getattr(client, recipe)(7)
+
+
+def test_a_handler_whose_worker_is_never_started_causes_a_warning() -> None:
+    with coord.connect("memory://") as client, pytest.warns(RuntimeWarning, match="never started"):
+        client.queue("mail").consume(print)
