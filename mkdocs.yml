@@ -95,6 +95,7 @@ nav:
           - guides/lock-graph.md
       - Leaders and jobs:
           - guides/election.md
+          - guides/queue.md
           - guides/every.md
           - guides/once.md
           - guides/partitioner.md
@@ -109,7 +110,6 @@ nav:
           - guides/leases.md
           - guides/counters.md
       - Messaging and synchronization:
-          - guides/queue.md
           - guides/topic.md
           - guides/barriers.md
       - Using the client:

@@ -65,9 +65,10 @@ def entry(paths: list[str], **options: object) -> str:
     return f"{anchors}\n\n::: {paths[0]}\n    options: {json.dumps(options)}\n"
 
 
-def order(paths: list[str]) -> tuple[bool, bool]:
-    """Sort functions first, then the classes in `coord`, then other types."""
-    return paths[0].rpartition(".")[2][0].isupper(), ".types." in paths[0]
+def order(paths: list[str]) -> tuple[bool, bool, int]:
+    """Sort functions first, in the order of `RECIPES`, then the classes in `coord`, then other types."""
+    name = paths[0].rpartition(".")[2]
+    return name[0].isupper(), ".types." in paths[0], [*RECIPES, name].index(name)
 
 
 def api(page: str) -> str:
