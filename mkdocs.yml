@@ -187,6 +187,8 @@ nav:
           - reference/api/integrations.md
       - reference/lock-behavior.md
       - reference/callbacks.md
+      - reference/registry.md
+      - reference/config.md
       - reference/queues.md
       - reference/errors.md
       - reference/logs.md
