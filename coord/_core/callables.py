@@ -56,7 +56,7 @@ def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     return marked or any(inspect.iscoroutinefunction(each) for each in candidates)
 
 
-def wraps_async(function: Callable[..., object]) -> bool:
+def wraps_async(function: Any) -> bool:
     """Return whether a coroutine function is behind `functools.wraps`. Only a call shows what the wrapper returns."""
     return any(is_async(inspect.unwrap(each, stop=is_async)) for each in _candidates(function))
 

@@ -49,7 +49,7 @@ class _WorkerBase(Checked):
     _queue: str
     _taker: Callable[[Backend], Take]
     _decode: Callable[[Any], None]
-    _handler: Callable[[Any], object]
+    _handler: Callable[[Any], Any]
     _concurrency: int
     _grace: float
 

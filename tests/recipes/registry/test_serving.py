@@ -103,9 +103,23 @@ def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(por
         ExitStack() as stack,
     ):
         places: list[Any] = [(one, layout) for layout in ("coord", "go", "traefik", "skydns")]
-        for client, layout in (*places, (other_namespace, "coord"), (other_cluster, "coord")):
+        places += [(other_namespace, "coord"), (other_cluster, "coord")]
+        for client, layout in places:
             stack.enter_context(client.serving("orders", "127.0.0.1:80", layout=layout, drain=0))
             until(partial(client.instances, "orders", layout=layout), f"{client} has it in the {layout} layout")
+
+
+def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(port, monkeypatch):
+    monkeypatch.setattr(listening.GunicornMaster, "listening", True)
+    with coord.connect("memory://") as one, coord.connect([one.endpoints[0], "127.0.0.1:1"]) as other:
+        old = one.serving("orders", "127.0.0.1:80", ttl=600).open()
+        until(lambda: one.instances("orders"), "the old worker has registered")
+        with other.serving("orders", "127.0.0.1:80", zone="new", ttl=600):
+            until(lambda: one.instances("orders")[0].zone == "new", "the new worker has registered")
+            key = one.instances("orders")[0].key
+            stored = one.get(key)
+            old.close()
+            assert one.get(key) == stored
 
 
 def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
