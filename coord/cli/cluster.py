@@ -182,9 +182,7 @@ def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
         output.line(f"The voters are now {', '.join(sorted(each.name for each in left if not each.learner))}.")
     if member is not None:
         cluster.remove_member(member)
-    output.line(
-        f"Disable the service of {name}, as with `systemctl disable --now coord`, and delete its keys and data."
-    )
+    output.line(f"Disable the service of {name}, as with `systemctl disable --now coord`, and delete its key there.")
     _show_updates(cluster)
 
 
