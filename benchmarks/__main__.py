@@ -8,7 +8,7 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, gaps, locks, memory, overload, profile, queues, recipes, scale, server
+from benchmarks.suites import failover, gaps, growth, locks, memory, overload, profile, queues, recipes, scale, server
 
 SUITES = {
     "server": server,
@@ -19,6 +19,7 @@ SUITES = {
     "failover": failover,
     "gaps": gaps,
     "scale": scale,
+    "growth": growth,
     "memory": memory,
     "profile": profile,
 }

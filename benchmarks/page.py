@@ -66,6 +66,7 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "profile": subject_rows,
     "queues": subject_rows,
     "gaps": subject_rows,
+    "growth": subject_rows,
 }
 
 

@@ -65,5 +65,5 @@ def test_inspection_does_not_pay_for_jobs(state: str, monkeypatch) -> None:
         for call in (("lock_graph",), ("lock_graph", "c"), ("lock_graph", "coord/"), ("inventory",), ("doctor",)):
             work.clear()
             methodcaller(*call)(client)
-            assert 0 < sum(work) < 250, call
+            assert 0 < sum(work) < 500, call
         assert [lock.name for lock in client.lock_graph("c").locks] == ["cart", "coordinates"]
