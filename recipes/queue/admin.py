@@ -90,7 +90,7 @@ async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
 
 async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> int:
     """Delete the jobs under each prefix and return the count. Jobs that are taken concurrently are kept."""
-    deleted = 0
+    deleted, batcher = 0, Batcher(Put(keys.returned))
     for prefix in prefixes:
         start, end = all_of(prefix)
         # Limited to the initial count, so that busy producers cannot keep the purge running forever.
@@ -100,8 +100,7 @@ async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrie
             jobs = [(item, entry) for item in items if (entry := parse_stored(keys, item)) is not None]
             contents = await read_contents(keys, [entry for _, entry in jobs], retrier)
             deletes = tuple(_deletion(keys, item, entry, contents) for item, entry in jobs)
-            result = await retrier.txn(Txn(then=deletes))
-            deleted += sum(isinstance(each, TxnResult) and each.succeeded for each in result.results)
+            deleted += sum(each.succeeded for each in await batcher.commit(deletes, retrier.txn))
     return deleted
 
 
