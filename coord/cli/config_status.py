@@ -30,13 +30,18 @@ def show(status: ConfigStatus, *, as_json: bool) -> None:
         processes = [asdict(each) | {"state": state} for each, state in states]
         output.as_json({"revision": status.revision, "processes": processes})
         return
-    rows = ((each.name, str(each.revision), state, _detail(each)) for each, state in states)
+    rows = ((each.name, _revision(each, status.revision), state, _detail(each)) for each, state in states)
     output.table(("PROCESS", "REVISION", "STATE", "DETAIL"), rows)
+
+
+def _revision(process: ProcessStatus, latest: int) -> str:
+    """Name the change that a process uses. Its own revision is the store's, and differs between equal processes."""
+    return str(latest or "-") if process.revision >= latest else "earlier"
 
 
 def _detail(process: ProcessStatus) -> str:
     if process.rejected:
-        return f"revision {process.rejected}: {process.error}"
+        return process.error
     return f"keeps lost fields: {', '.join(process.kept)}" if process.kept else ""
 
 

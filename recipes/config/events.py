@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -22,6 +23,7 @@ from coord.recipes.config.history import parse_entry
 from coord.recipes.config.reports import REPORTS, parse_report
 
 _ENTRIES: Final = b"config"
+_KEPT_CHANGES: Final = 100
 
 
 class ConfigDecoder(Decoder):
@@ -34,6 +36,7 @@ class ConfigDecoder(Decoder):
         self._configs: set[str] = set()
         self._leased: set[bytes] = set()  # keys with a lease are not fields
         self._reported: dict[bytes, tuple[int, int]] = {}
+        self._changes = defaultdict[str, deque[int]](lambda: deque(maxlen=_KEPT_CHANGES))  # revisions, by name
 
     def prefixes(self, name: bytes) -> Iterable[bytes]:
         """See `Decoder.prefixes`."""
@@ -57,6 +60,9 @@ class ConfigDecoder(Decoder):
         """See `Decoder.decode`."""
         written: dict[str, list[str]] = {}
         explained: list[str] = []
+        # First, because the entry of a configuration's first change follows its fields.
+        stored = (each.item.key for each in changes if each.kind is EventKind.PUT)
+        self._configs.update(split_key(key)[0] for key in stored if family_of(key) != OUTSIDE)
         for change in changes:
             item, family = change.item, family_of(change.item.key)
             if family == OUTSIDE:
@@ -64,12 +70,11 @@ class ConfigDecoder(Decoder):
                     written.setdefault(name, []).append(as_text(item.key).removeprefix(name))
             elif change.kind is EventKind.DELETE:
                 self._reported.pop(item.key, None)
-            else:
-                self._configs.add(split_key(item.key)[0])
-                if event := self._report(revision, item) if family == REPORTS else _change(revision, item):
-                    explained.append(event.name)
-                    yield event
+            elif event := self._report(revision, item) if family == REPORTS else _change(revision, item):
+                explained.append(event.name)
+                yield event
         for name, paths in written.items():
+            self._changes[name].append(revision)
             if not any(name.startswith(each) or each.startswith(name) for each in explained):
                 message = f"{_list(paths)} in {name} changed by a direct write, which has no author"
                 yield new_event(revision, "config", name, "changed", message)
@@ -91,7 +96,9 @@ class ConfigDecoder(Decoder):
             return None
         self._reported[item.key] = report.revision, report.rejected
         action = "rejected" if report.rejected else "applied"
-        message = f"{report.name} reported that it {action} revision {report.rejected or report.revision} of {name}"
+        # A process that starts reports the store's revision, at which the configuration need not have changed.
+        change = max((each for each in self._changes[name] if each <= (report.rejected or report.revision)), default=0)
+        message = f"{report.name} reported that it {action} " + (f"revision {change} of {name}" if change else name)
         process = self._leases.processes.get(item.lease)
         return new_event(revision, "config", name, action, message, by=process, who=report.name, detail=report.error)
 

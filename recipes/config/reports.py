@@ -55,7 +55,7 @@ class ProcessStatus:
 
     Attributes:
         name: Its process ID and hostname, or the `author` that it was given.
-        revision: The revision that it has applied.
+        revision: The revision of the store at which it read its values. It has applied all changes up to it.
         rejected: The revision of the stored state if the process has rejected it, otherwise 0.
         error: Why it rejected that state. This never quotes a value.
         kept: The fields that the store has lost, and whose last values the process still uses.

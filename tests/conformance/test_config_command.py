@@ -153,6 +153,14 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
     assert run("set", "app", "workers=6")[::2] == (0, "")
 
 
+def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, client: coord.Client) -> None:
+    change = client.config("/app/").update_stored({"workers": "5"})
+    client.put("unrelated", "")
+    with client.config("/app/", NewModel, author="late") as late:
+        until(lambda: late.status().processes, "the process has reported")
+        assert run("status", "/app/")[1].split()[-3:] == ["late", str(change.revision), "applied"]
+
+
 def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
     with (
         client.config("/app/", OldModel, author="old"),

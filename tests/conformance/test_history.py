@@ -149,7 +149,8 @@ def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
     client.drains("orders").add(reason="upgrade")
     other.lease.revoke(other.session().lease)
     other.close()
-    client.config("/app/", author="ann").update_stored({"workers": "2", "password": "hunter2"})
+    change = client.config("/app/", author="ann").update_stored({"workers": "2", "password": "hunter2"})
+    client.put("unrelated", "")
     with client.config("/app/", Settings, author="web"):
         until(lambda: "applied" in actions(client.history("/app")), "the first report")
         client.put("/app/workers", "hunter2")
@@ -165,11 +166,11 @@ def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
 
     history = client.history()
     told = [(each.kind, each.action, each.message) for each in history.events]
-    ending = "was revoked" if history.has_times else "ended"
     job = next(each.subject for each in history.events if each.kind == "queue")
     for expected in [
-        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease {ending}"),
+        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease ended"),
         ("config", "changed", "ann changed password, workers in /app/"),
+        ("config", "applied", f"web reported that it applied revision {change.revision} of /app/"),
         ("config", "changed", "workers in /app/ changed by a direct write, which has no author"),
         ("queue", "failed", f"attempt 1 of job {job} of mail failed on {ME} with KeyError"),
         ("queue", "dead", f"job {job} of mail became a dead letter"),

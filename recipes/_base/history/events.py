@@ -41,6 +41,7 @@ class HistoryEvent(NamedTuple):
         clock: Where `time` comes from: "server" (the leader's clock, to within 0.1 seconds), "client" (the server has
             no time, but the acting client stored one), or "" if there is none.
         cause: "expired" or "revoked" if the server recorded that the end of a lease led to this event, otherwise "".
+            A client also revokes its own leases, on closing and after an outage.
         detail: An error message, which may contain secrets.
     """
 
@@ -152,7 +153,8 @@ class Leases:
 
     def describe_end(self) -> str:
         """Return a clause that says how the lease ends."""
-        return "its lease " + {"expired": "expired", "revoked": "was revoked"}.get(self.cause, "ended")
+        # "Revoked" would suggest an operator, but clients revoke their own leases on closing and after an outage.
+        return "its lease expired" if self.cause == "expired" else "its lease ended"
 
 
 class Decoder(ABC):
