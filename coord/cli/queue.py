@@ -14,6 +14,7 @@ from coord._core.keys import as_text
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Group, confirm, read_stdin, yes_option
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._blocking.queue.admin import revive_all
 from coord.recipes.queue.storage import DEFAULT_PRIORITY
 
@@ -96,7 +97,7 @@ def show(options: Options, name: str, job_id: str) -> None:
     output.line(f"attempts: {job.attempts}")
     output.line(f"payload: {as_text(job.value)}")
     for failure in job.failures:
-        worker = f"{failure.host} (pid {failure.pid})"
+        worker = describe_process(failure.host, failure.pid)
         output.line("")
         output.line(f"attempt {failure.attempt} failed at {output.local_time(failure.at)} on {worker}:")
         for line in (failure.traceback or failure.error).splitlines():

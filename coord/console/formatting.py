@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, urlencode
 from markupsafe import Markup, escape
 
 from coord.console.masking import address, clip
-from coord.types import Contender, OwnerInfo
+from coord.types import Contender, JobFailure, OwnerInfo, ProcessInfo
 
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
 _YEAR_3000: Final = 32503680000
@@ -81,9 +81,14 @@ def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def host_and_pid(of: OwnerInfo | ProcessInfo | JobFailure) -> str:
+    """Describe a process like `ProcessInfo` does, but clip each part, so that a long hostname cannot hide the ID."""
+    return f"{clip(of.host, 60)} (pid {clip(of.pid, 12)})"
+
+
 def process(owner: OwnerInfo) -> str:
     """Describe an owner's process, or the custom value that the owner stored instead."""
-    return f"{clip(owner.host, 60)} · pid {clip(owner.pid, 12)}" if owner.host else address(owner.raw, 60)
+    return host_and_pid(owner) if owner.host else address(owner.raw, 60)
 
 
 def who(contender: Contender) -> str:
@@ -111,6 +116,7 @@ FILTERS: Final[dict[str, Any]] = {
     "clip": clip,
     "duration": duration,
     "hex": "{:x}".format,
+    "host_and_pid": host_and_pid,
     "labelled": labelled,
     "number": "{:,}".format,
     "params": encode_params,

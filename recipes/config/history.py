@@ -15,6 +15,7 @@ from coord._core.model import KeyValue
 from coord.errors import RevisionNotFound
 from coord.ops import Get, Txn
 from coord.recipes._base.history.actions import with_user
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._base.records import encode_json, none_if_invalid
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.views.frozen import freeze_fields
@@ -69,7 +70,7 @@ class ChangeMetadata:
 
 def new_metadata(author: str | None, user: str = "") -> ChangeMetadata:
     """Create the metadata of a new change. The author defaults to this process."""
-    author = with_user(user, author or f"pid {os.getpid()} on {socket.gethostname()}")
+    author = with_user(user, author) if author else describe_process(socket.gethostname(), os.getpid(), user)
     return ChangeMetadata(secrets.token_hex(8), author, time.time())
 
 

@@ -42,7 +42,7 @@ class ActionDecoder(Decoder):
 
 def _events(revision: int, record: OperatorAction) -> Iterator[HistoryEvent]:
     process, target = ProcessInfo(record.host, record.pid), without_credentials(record.target)
-    who = f"{record.user} on {process}" if record.user else str(process)
+    who = record.author
     template = _PREDICATES.get(record.action, "applied {action} to {kind} {name}")
     predicate = template.format(
         action=record.action, kind=record.kind, name=record.name, target=target or "all instances"

@@ -21,6 +21,7 @@ from coord._core.keys import as_text
 from coord._core.model import KeyValue
 from coord.errors import CoordError
 from coord.ops import Delete, Get, Order, Put, Target, Txn
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._base.keys import ROOT, all_of, looks_like_contender, wait_queue_of
 from coord.recipes._base.records import encode_json, none_if_invalid
 
@@ -63,7 +64,7 @@ class OperatorAction:
     @property
     def author(self) -> str:
         """The user and the process, for display."""
-        return with_user(self.user, f"pid {self.pid} on {self.host}")
+        return describe_process(self.host, self.pid, self.user)
 
 
 def with_user(user: str, author: str) -> str:

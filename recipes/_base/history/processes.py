@@ -26,7 +26,12 @@ class ProcessInfo:
     started: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.host} (pid {self.pid})"
+        return describe_process(self.host, self.pid)
+
+
+def describe_process(host: str, pid: int, actor: str = "") -> str:
+    """Describe a process, or a thread, task or user in it: "MainThread on web1 (pid 71)"."""
+    return (f"{actor} on " if actor else "") + f"{host} (pid {pid})"
 
 
 @none_if_invalid

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from coord._core import fork
 from coord._core.keys import as_text
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._base.records import PARSE_ERRORS, encode_json
 
 
@@ -44,7 +45,7 @@ class OwnerInfo:
     label: str = ""
 
     def __str__(self) -> str:
-        return f"{self.task or 'pid'} {self.pid} on {self.host}" if self.host else as_text(self.raw)
+        return describe_process(self.host, self.pid, self.task) if self.host else as_text(self.raw)
 
 
 _quoted = lru_cache(maxsize=256)(json.dumps)

@@ -93,7 +93,7 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
         expect(row).to_contain_text("1 waiting")
         page.keyboard.press("/")
         holder.kill()
-    expect(row).to_contain_text("standby · pid 7")
+    expect(row).to_contain_text("standby (pid 7)")
     expect(page.locator("#search")).to_be_focused()
     assert page.evaluate("window.notReloaded")
 

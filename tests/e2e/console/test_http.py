@@ -197,12 +197,12 @@ def test_pages_show_the_sample_data(store):
         "services": ["3 up", "1 drained", "checkout-7", "lost", "catalog-9", "deregistered"],
         "service?name=checkout": ["kernel update", "version=2.4.1"],
         "locks": ["deadlocked", "scheduler", "election"],
-        "lock?name=ledger": ["worker-2 · pid 977", "waiter 1", "worker-1", "waiter 2", "web-3"],
+        "lock?name=ledger": [r"worker-2 \(pid 977\)", "waiter 1", "worker-1", "waiter 2", "web-3"],
         "queue?name=mail": ["the mailbox is full", "receipt for order 1043"],
         "job?name=backup": ["every 1 h", "done"],
         "config?name=/shop/": ["sam on laptop", "discount = 0", "discount = 15", "deploy on ci-3"],
         "keys?key=/shop/db/host": ["db-2", "db-1"],
-        "cluster": ["leader<", "worker-1 · pid 4121"],
+        "cluster": ["leader<", r"worker-1 \(pid 4121\)"],
     }
     with sample_data(store), mounted(store) as browser:
         for path, texts in expected.items():

@@ -25,7 +25,7 @@ def test_what_is_stored_is_read_again() -> None:
     assert owner.client == parse_owner(describe_caller(client)).client
     assert owner.client != parse_owner(describe_caller(Client())).client
     assert owner.since > 0
-    assert str(owner) == f"{owner.task} {owner.pid} on {owner.host}"
+    assert str(owner) == f"{owner.task} on {owner.host} (pid {owner.pid})"
 
 
 def test_a_task_is_named_by_its_task() -> None:

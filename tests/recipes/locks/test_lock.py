@@ -318,7 +318,7 @@ def test_the_holder_is_named(timeout: float) -> None:
     late = caught.value
     assert (late.name, late.host, late.pid) == ("stock", socket.gethostname(), os.getpid())
     assert late.since > 1_600_000_000
-    assert late.holder == f"{threading.current_thread().name} {late.pid} on {late.host}"
+    assert late.holder == f"{threading.current_thread().name} on {late.host} (pid {late.pid})"
     assert str(late).startswith(
         f"'stock' was not acquired in time; it is held by {late.holder}, which requested it at 20"
     )
