@@ -1,6 +1,8 @@
 """A billing service for the staged incident. Its instances elect a leader, and take turns writing invoices."""
 
+import logging
 import random
+import signal
 import sys
 import threading
 import time
@@ -25,11 +27,13 @@ def lead() -> None:
 
 
 name, address = sys.argv[1:]
+logging.basicConfig(level=logging.INFO, format=f"{name} %(levelname)s %(name)s: %(message)s")
 coord.exit_on_sigterm()
 threading.current_thread().name = name  # shown next to the holder
 with coord.register("billing", address, id=name), coord.config("/shop/", Settings, author=name):
     threading.Thread(target=lead, name=name, daemon=True).start()
-    while True:
-        with coord.lock("invoices"):
+    while not coord.event("invoices-written").is_set():
+        with coord.lock("invoices", label=name):
             time.sleep(random.uniform(2, 3))
         time.sleep(random.uniform(1, 2))
+    signal.pause()

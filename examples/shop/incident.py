@@ -31,7 +31,7 @@ def wait_until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 60
     while not condition():
         if time.monotonic() > deadline:
-            sys.exit("the incident could not be staged; are the workers and customers.py running?")
+            sys.exit("the incident could not be staged; are the workers running?")
         time.sleep(0.05)
 
 
@@ -42,7 +42,10 @@ def holds_invoices(pid: int) -> bool:
 
 
 def stage(stack: ExitStack) -> None:
-    """Change a setting, and let the leader hang and die while it holds a lock."""
+    """Place a bad order, change a setting, and let the leader hang and die while it holds a lock."""
+    # Workers cannot parse an item name that contains a space, so this order becomes a dead job.
+    coord.queue("orders").put(f"{coord.counter('orders').add()} gift card 100")
+    coord.event("invoices-written").clear()
     election = coord.election("billing-leader")
     leader = start(stack, sys.executable, "billing.py", "billing-1", "127.0.0.1:9001")
     wait_until(election.leader)
@@ -60,6 +63,7 @@ def stage(stack: ExitStack) -> None:
     leader.kill()
     wait_until(lambda: len(election.candidates()) == 2)
     time.sleep(3)
+    coord.event("invoices-written").set()  # further turns would push the incident out of the timeline
     print(QUESTIONS.format(stuck=stuck, alert=time.strftime("%H:%M:%S")), flush=True)
 
 

@@ -1,9 +1,8 @@
-"""Overview: the findings of `doctor`, totals, and the latest events."""
+"""Overview: the findings of `doctor`, totals, and locks with waiters."""
 
 from __future__ import annotations
 
 import asyncio
-from itertools import islice
 from typing import Any
 
 from coord.console.account import Account
@@ -16,12 +15,12 @@ async def overview(page: PageRequest) -> dict[str, Any]:
     """Show problems first."""
     account = page.account
     findings, inventory = await _survey(account)
+    locks = account.feed.locks.graph.locks
     return {
         "findings": None if findings is None else page.paginate(findings, size=20),
         "inventory": inventory,
-        "locks": account.feed.locks.graph.locks,
-        "contended": [lock for lock in account.feed.locks.graph.locks if not lock.contenders[-1].holds],
-        "events": page.paginate(list(islice(reversed(account.feed.tail), 6)), "events"),
+        "locks": locks,
+        "contended": [lock for lock in locks if not (lock.is_election or lock.contenders[-1].holds)],
         "rates": list(account.rates),
     }
 
