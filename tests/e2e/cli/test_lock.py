@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -247,7 +248,7 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
                 assert listed.end() == 0, listed.text
                 assert f"{one}  lock  holds" in listed.text
                 assert f"{one}  lock  waits" in listed.text
-                assert f"{two}  lock  holds  job-7 {os.getpid()} on " in listed.text
+                assert f"{two}  lock  holds  job-7 on {socket.gethostname()} (pid {os.getpid()})" in listed.text
                 assert "deadlock" not in listed.text
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.end() == 0, listed.text

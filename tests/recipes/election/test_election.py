@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import json
 import os
 from typing import Any
 
@@ -54,6 +55,26 @@ class OtherCandidate:
 
 
 # --- leading
+
+
+@pytest.mark.parametrize("continuous", [False, True])
+def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continuous: bool) -> None:
+    client = client_of(sandbox := Sandbox())
+    election, times = Election(client, "cron"), list[float]()
+    monkeypatch.setattr("time.time", sandbox.clock.now)
+
+    def lead(_: Leadership) -> None:
+        times.append(json.loads(election.candidates()[0].value)["since"])
+        if len(times) == 1:
+            sandbox.clock.advance(60)
+
+    if continuous:
+        for transition in itertools.islice(election.transitions(), 3):
+            if transition.leader is not None:
+                lead(transition.leader)
+    else:
+        election.leader_only(lead)()
+    assert times[1] >= times[0] + 60
 
 
 def test_a_block_leads_and_resigns() -> None:

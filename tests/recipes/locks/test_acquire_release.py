@@ -56,7 +56,7 @@ def test_acquire_release_and_timeouts(kind: str, api: str, coord_server: Any) ->
         assert await result(lock.locked())
         assert await result(lock.acquire(False)) is False
         assert await result(lock.acquire(timeout="10ms")) is False
-        with pytest.raises(LockTimeout, match=f"it is held by .* {os.getpid()} on "):
+        with pytest.raises(LockTimeout, match=rf"it is held by .* on .* \(pid {os.getpid()}\)"):
             await result(lock.acquire())
         assert await result(rival.release()) is True
 

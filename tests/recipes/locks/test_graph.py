@@ -105,9 +105,9 @@ def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
 
 def test_str_of_a_wait() -> None:
     (wait,) = LockGraph(1, (lock("shop", "AB"),)).waits()
-    assert str(wait) == "B 1 on h waits on 'shop' for A 1 on h"
+    assert str(wait) == "B on h (pid 1) waits on 'shop' for A on h (pid 1)"
     (either,) = LockGraph(1, (semaphore("pool", 2, "ABC"),)).waits()
-    assert str(either) == "C 1 on h waits on 'pool' for A 1 on h or B 1 on h"
+    assert str(either) == "C on h (pid 1) waits on 'pool' for A on h (pid 1) or B on h (pid 1)"
 
 
 def test_it_is_read_at_one_revision() -> None:
