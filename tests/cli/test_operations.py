@@ -45,7 +45,7 @@ def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
     with client.election("scheduler").lead("cron-1"):
         assert [line.split() for line in cli("locks")[1].splitlines()[1:]] == [
             ["scheduler", "election", "leads", "cron-1"],
-            ["stock", "lock", "holds", "pid", "7", "on", r"\x1b[2J"],
+            ["stock", "lock", "holds", r"\x1b[2J", "(pid", "7)"],
         ]
 
 

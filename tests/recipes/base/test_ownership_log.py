@@ -14,7 +14,7 @@ from coord._core.log_queue import BURST_LIMIT, log_queue
 from coord.ops import Delete, Txn
 from coord.types import Locks, Once, RLock, RWLock, Semaphore, Unique
 from tests.support.direct_backend import DirectBackend, Sandbox
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 
 def nested(client: Any, limit: float | None) -> coord.Guard:
@@ -110,6 +110,25 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
             run_for(client, 20)
     assert len(logged(caplog)) == 2
     assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
+
+
+def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coord")
+    with coord.connect("memory://") as client, client.partitioner("x-shards", shards=1, ttl=3) as part:
+        queue = client.queue("x-mail", ttl=3)
+        job_id, running = queue.put("item"), threading.Event()
+        queue.consume(lambda job: job.attempts > 1 or (running.set(), job.lost.wait(PATIENCE))).start()
+        client.every("365d", name="x-cleanup", ttl=3).start(lambda: None)
+        until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
+        client.lease.revoke(client.session(3).lease)
+        queue.join(PATIENCE)
+        until(lambda: sum(" was lost: " in each for each in logged(caplog)) >= 4, "the losses are logged")
+    assert sorted(each.partition(" was lost: ")[0] for each in logged(caplog) if " was lost: " in each) == [
+        f"job {job_id!r} in queue 'x-mail'",
+        "lock 'x-cleanup'",
+        "shard 'x-shards/0'",
+        "the membership of 'x-shards'",
+    ]
 
 
 def test_without_a_loss_only_an_election_is_logged(caplog: pytest.LogCaptureFixture) -> None:
