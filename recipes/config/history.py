@@ -94,9 +94,7 @@ def parse_entry(item: KeyValue) -> HistoryEntry | None:
     if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
         return None
     revision = int(facts.get("found", 0)) or item.mod_revision
-    fields = {
-        path: text for path, text in texts.items() if all(path.split("/"))
-    }  # older entries may contain "/rollout"
+    fields = {path: text for path, text in texts.items() if all(path.split("/"))}  # old entries may have "/rollout"
     return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), fields)
 
 

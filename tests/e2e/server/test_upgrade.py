@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,7 +23,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-PREVIOUS_RELEASE = "ec6ae190"  # 1.0.0rc2
+PREVIOUS_RELEASE = "0fc3def2"  # 1.0.0
+PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
 
 
 def extract(commit: str, directory: Path) -> None:
@@ -62,13 +65,52 @@ def write_until(stop: threading.Event, client: coord.Client) -> dict[bytes, int]
     return written
 
 
+@contextmanager
+def application(source: Path, name: str, members: list[ServerProcess], directory: Path) -> Iterator[None]:
+    """Run `upgrade_child.py` with the code in `source`, and check that it succeeds."""
+    settings = {"PYTHONPATH": str(source), "COORD_ENDPOINTS": ",".join(each.endpoint for each in members)}
+    command = sys.executable, "-P", ROOT / "tests/e2e/support/upgrade_child.py", name
+    with subprocess.Popen(command, cwd=directory, env=os.environ | settings) as process:
+        try:
+            yield
+            (directory / "stop").touch()
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
 @pytest.mark.slow
-def test_a_cluster_is_upgraded_one_member_at_a_time_under_load(tmp_path: Path) -> None:
+def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(tmp_path: Path) -> None:
+    def lines(name: str) -> list[str]:
+        return (tmp_path / name).read_text().splitlines() if (tmp_path / name).exists() else []
+
+    def wait_for_progress() -> None:
+        before = len(lines("put"))
+        until(lambda: {job[:3] for job in lines("put")[before + 10 :]} == {"old", "new"}, "both clients work", 60)
+
+    extract(PREVIOUS_RELEASE, tmp_path)
+    with cluster_of(*[tmp_path] * 3) as members:
+        for member in members:
+            member.wait_ready()
+        with application(tmp_path, "old", members, tmp_path), application(ROOT, "new", members, tmp_path):
+            for member in members:
+                wait_for_progress()
+                restart(member, ROOT)
+            wait_for_progress()
+    for kind in ("lock", "writer", "permit"):
+        tokens = [int(line) for line in lines(kind)]
+        assert tokens[::2] == tokens[1::2] == sorted(set(tokens)), f"the holders of the {kind} overlapped"
+    assert sorted(lines("handled-old") + lines("handled-new")) == sorted(lines("put"))
+    assert {job[:3] for job in lines("handled-old")} == {job[:3] for job in lines("handled-new")} == {"old", "new"}
+
+
+@pytest.mark.slow
+def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> None:
     def latest_time() -> float | None:
         with client.lock("probe"):
             return client.history("probe").events[-1].server_time
 
-    extract(PREVIOUS_RELEASE, tmp_path)
+    extract(PREVIOUS_FORMAT, tmp_path)
     stop = threading.Event()
     with (
         cluster_of(*[tmp_path] * 3) as members,
@@ -100,8 +142,8 @@ def test_a_cluster_is_upgraded_one_member_at_a_time_under_load(tmp_path: Path) -
         assert (events[0].clock, events[-1].clock) == ("client", "server")
 
 
-def test_the_previous_release_refuses_a_newer_data_directory(tmp_path: Path) -> None:
-    extract(PREVIOUS_RELEASE, tmp_path)
+def test_an_older_server_refuses_a_newer_data_directory(tmp_path: Path) -> None:
+    extract(PREVIOUS_FORMAT, tmp_path)
     with cluster_of(ROOT) as (member,):
         member.wait_ready()
         with pytest.raises(ServerFailed, match="written by a newer version"):

@@ -138,7 +138,17 @@ def test_the_default_client_is_asked_for_at_the_call(monkeypatch: pytest.MonkeyP
         asyncio.run(work_async())
 
 
-@pytest.mark.parametrize("recipe", [coord.lock, coord.rlock, coord.locks, lambda name: coord.semaphore(name, 2)])
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        coord.lock,
+        coord.rlock,
+        coord.locks,
+        lambda name: coord.semaphore(name, 2),
+        lambda name: coord.rwlock(name).read(),
+        lambda name: coord.rwlock(name).write(),
+    ],
+)
 def test_a_function_outlives_the_default_client_of_its_import(recipe: Any) -> None:
     with coord.connect("memory://") as first, coord.use_as_default(first):
         work = recipe("nightly")(lambda: len(coord.lock_graph().locks))

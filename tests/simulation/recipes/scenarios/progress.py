@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 from typing import Final
+from unittest.mock import patch
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError
@@ -68,6 +69,7 @@ class ProgressScenario(KeptScenario):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.vanished = 0
+        self._ids = random.Random(repr(shape))
         self._said: dict[str, ProgressPart] = {}  # how workers ended, by run
         self._written: list[ProgressPart] = []  # only the acknowledged ones
         self._workers: list[tuple[SimClient, AsyncReporter]] = []
@@ -93,7 +95,10 @@ class ProgressScenario(KeptScenario):
     async def _work(self, client: SimClient, name: str) -> None:
         for turn in range(self.shape.turns):
             owner = SimOwner(client)
-            part = await prepare_part(owner, new_part("j", name, TOTAL), self.world.clock.now(), None)
+            # A random run ID would change the order of keys, so that a seed could not be replayed.
+            with patch("secrets.token_hex", return_value=self._ids.randbytes(8).hex()):
+                part = new_part("j", name, TOTAL)
+            part = await prepare_part(owner, part, self.world.clock.now(), None)
             worker = AsyncReporter(owner, part, self.world.ttl, self.world.clock.now)
             self._workers.append((client, worker))
             state, staying = PartState.FAILED, False

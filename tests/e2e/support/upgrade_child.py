@@ -1,0 +1,41 @@
+"""An application that runs on any release, and records what it does in files until the file `stop` exists."""
+
+import itertools
+import os
+import sys
+import time
+from pathlib import Path
+
+import coord
+
+
+def record(file: str, line: object) -> None:
+    with open(file, "a") as stream:
+        stream.write(f"{line}\n")
+
+
+def main(name: str) -> None:
+    assert coord.__file__.startswith(os.environ["PYTHONPATH"])
+    with coord.connect(timeout=60) as client:
+        queue = client.queue("jobs", ttl=60)
+        worker = queue.consume(lambda job: record(f"handled-{name}", job.item)).start()
+        locks = {
+            "lock": client.lock("stock", ttl=60),
+            "writer": client.rwlock("stock", ttl=60).write(),
+            "permit": client.semaphore("stock", 1, ttl=60),
+        }
+        for number, (kind, lock) in enumerate(itertools.cycle(locks.items())):
+            with lock as held:
+                record(kind, held.fence)
+                time.sleep(0.01)
+                record(kind, held.fence)
+            queue.put(f"{name}-{number}")
+            record("put", f"{name}-{number}")
+            if Path("stop").exists():
+                break
+        queue.join(60)
+        worker.stop()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
