@@ -146,6 +146,7 @@ nav:
           - operations/certificates.md
           - operations/authentication.md
           - operations/backups.md
+          - operations/etcd.md
           - operations/deployment.md
           - operations/console.md
           - operations/doctor.md
