@@ -7,6 +7,7 @@ import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import create_autospec
 
@@ -37,7 +38,10 @@ def awaitable_methods(kind: type) -> Iterator[str]:
 
 def blank(kind: type) -> Any:
     """Return an instance that was never initialized. A call that does anything before it is awaited fails on it."""
-    return object.__new__(type(kind.__name__, (kind,), {"__repr__": lambda _: "<blank>", "_owner": None}))
+    claim = SimpleNamespace()  # `nack` records its call there, so that a forgotten ``await`` fails the job
+    return object.__new__(
+        type(kind.__name__, (kind,), {"__repr__": lambda _: "<blank>", "_owner": None, "_claim": claim})
+    )
 
 
 def call(method: Any) -> Any:
