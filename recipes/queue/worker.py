@@ -121,9 +121,9 @@ class Worker(_WorkerBase):
         errors: list[BaseException] = []
 
         def start(attempt: Attempt) -> None:
-            inbox.put(attempt)
             if len(dispatcher.handlers) > len(threads) - 1:  # a thread is stuck; the settler does not count
                 self._spawn(threads, serve)
+            inbox.put(attempt)
 
         def settle() -> None:
             try:
