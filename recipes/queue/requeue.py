@@ -16,6 +16,7 @@ from typing import Any, Final
 from coord._core.model import KeyValue, TxnResult
 from coord.errors import RequestTooLarge
 from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.backoff import Backoff
@@ -136,7 +137,7 @@ class Requeuer:
                 delay = self.backoff.jittered_delay(entry.attempts) if entry.losses else 0
                 requeue = self.fail_ops(entry._replace(losses=entry.losses + 1), loss, delay)
                 request = Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), *requeue))
-                yield request, self.report(entry, delay, f"pid {loss.pid} on {loss.host} did not finish it")
+                yield request, self.report(entry, delay, f"{describe_process(loss.host, loss.pid)} did not finish it")
 
     def _loss(self, entry: QueueEntry, fields: dict[str, Any]) -> JobFailure:
         host, pid = str(fields.get("host", "")), fields.get("pid")
