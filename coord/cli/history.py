@@ -119,7 +119,7 @@ def _print_history(options: Options, history: EventHistory, text: str) -> None:
     endings = {each.ended: each for each in history.tenures() if each.ended and each.ended.action != "gap"}
     selected = history.select(text=text)
     if not options.json and not selected.events:
-        output.problem("No events.")
+        output.problem("No events. A name must match exactly; `coord history --grep TEXT` searches all names.")
     _print_events(options, selected, endings)
 
 

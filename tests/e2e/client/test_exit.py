@@ -99,3 +99,21 @@ def test_a_worker_with_a_thread_pool_finishes_its_work_and_exits(server: ServerP
     assert (done.stdout, done.stderr) == ("HELD\n0\n", "")
     with coord.connect(server.endpoint, namespace=prefix) as client:
         assert client.range("pool", prefix=True).count == 0
+
+
+LOSS_BEFORE_EXIT = """
+import logging, time
+import coord
+
+logging.getLogger("coord.ownership").addFilter(lambda _: time.sleep(0.2) or True)
+held = coord.lock("stock").acquire()
+coord.default_client().delete(held.key)
+held.release()
+"""
+
+
+def test_a_loss_just_before_the_exit_is_logged(server: ServerProcess, prefix: bytes) -> None:
+    environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
+    command = [sys.executable, "-c", LOSS_BEFORE_EXIT]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+    assert done.stderr == "lock 'stock' was lost: revoked (its key was deleted)\n"
