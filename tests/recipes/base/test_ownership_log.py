@@ -114,10 +114,16 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
 
 def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coord")
+    running = threading.Event()
+
+    def handle(job: coord.Job) -> None:
+        running.set()
+        job.lost.wait(PATIENCE if job.attempts == 1 else 0)
+
     with coord.connect("memory://") as client, client.partitioner("x-shards", shards=1, ttl=3) as part:
         queue = client.queue("x-mail", ttl=3)
-        job_id, running = queue.put("item"), threading.Event()
-        queue.consume(lambda job: job.attempts > 1 or (running.set(), job.lost.wait(PATIENCE))).start()
+        job_id = queue.put("item")
+        queue.consume(handle).start()
         client.every("365d", name="x-cleanup", ttl=3).start(lambda: None)
         until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
         client.lease.revoke(client.session(3).lease)
