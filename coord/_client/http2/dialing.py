@@ -10,6 +10,7 @@ decrypted data that ``poll()`` does not report, and can raise SIGPIPE when sendi
 from __future__ import annotations
 
 import errno
+import logging
 import math
 import os
 import socket
@@ -27,12 +28,16 @@ from coord._client.tls import Tls, file_stamps, read_file, ssl_context
 from coord._client.unexpected import unexpected
 from coord._core import fork
 from coord._core.clock import now
+from coord._core.log_queue import log_queue
+from coord._core.logs import SafeLogger
 from coord._core.waiting import AsyncMailbox, Mailbox
 from coord._system import local_sockets, sockets
 from coord._wire import error_mapping, statuses
 from coord._wire.error_mapping import NOT_ACCEPTED, NOT_TRUSTED
 from coord._wire.frames import call_headers
 from coord._wire.statuses import Status
+
+logger = SafeLogger("coord.connection")
 
 CONNECT_SECONDS: Final = 2.0
 """Timeout for connecting, up to the server's SETTINGS frame. A frozen server accepts connections but never sends it."""
@@ -212,6 +217,7 @@ class PoolBase(ABC):
         self.closed = self.ready = False
         self.used = 0.0
         self._retired_at = -math.inf
+        self._logged_expiry: datetime | None = None
         self._tls = tls or Tls()
         # Go's HTTP/2 server rejects a Unix socket path as a malformed host.
         self._authority = "localhost" if endpoint.address.startswith(_UNIX) else endpoint.address
@@ -242,11 +248,17 @@ class PoolBase(ABC):
         Raises:
             UsageError: If the certificate cannot be read.
         """
-        if self.endpoint.secure and self._tls.cert is not None and status_of(error).text.startswith(_REJECTIONS):
+        why = status_of(error)
+        if self.endpoint.secure and self._tls.cert is not None and why.text.startswith(_REJECTIONS):
             date = expiry(read_file(self._tls.cert))
             if date is not None and date < datetime.now(UTC):
-                text = f"{NOT_ACCEPTED}it expired on {date:%Y-%m-%d %H:%M} UTC; renew it"
-                error = TransportError(Status(statuses.UNAUTHENTICATED, text))
+                text = f"the client certificate expired on {date:%Y-%m-%d %H:%M} UTC; renew it"
+                if date != self._logged_expiry:  # a call without a timeout never raises the error
+                    self._logged_expiry = date
+                    log_queue.add(logger, logging.ERROR, "cannot connect to %s: %s", self.endpoint.address, text)
+                # A closed connection remains a transient error, so that background tasks resume after the renewal.
+                prefix = NOT_ACCEPTED if why.text.startswith(NOT_ACCEPTED) else ""
+                error = TransportError(Status(why.code, prefix + text))
         return not_connected(error, until)
 
     def headers(self, path: str, until: float | None, metadata: Metadata) -> bytes:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,8 +14,9 @@ import pytest
 from cryptography import x509
 
 from coord import Tls, aio, connect
+from coord._core.log_queue import log_queue
 from coord._wire import frames
-from coord.errors import CertificateError
+from coord.errors import CertificateError, RequestError
 from tests.conftest import make_server
 from tests.e2e.support.actors import coord
 from tests.support.authority import Authority
@@ -110,10 +112,14 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     assert cert.read_bytes() == made
 
 
-def test_a_client_is_told_that_its_certificate_has_expired(server: ServerProcess, tmp_path: Path) -> None:
+def test_a_client_is_told_that_its_certificate_has_expired(
+    server: ServerProcess, server_kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     authority = Authority(tmp_path / "ca")
     files = authority.issue("shop", days=0)
-    expired = Tls(authority.ca, *files)
+    pem = tmp_path / "shop.pem"  # one file, so that the certificate and its key are replaced together
+    pem.write_bytes(b"".join(each.read_bytes() for each in files))
+    expired = Tls(authority.ca, pem, pem)
     cert, key = authority.issue("server")
     server.start(
         flags=[f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
@@ -121,11 +127,22 @@ def test_a_client_is_told_that_its_certificate_has_expired(server: ServerProcess
     until(lambda: is_served(server, authority.ca, (cert, key)), "the server to answer", 30)
     until(lambda: not is_served(server, authority.ca, files), "the certificate to expire")
 
-    async def read() -> None:
-        async with aio.connect(server.endpoint, tls=expired, timeout=30) as client:
-            await client.get("k")
+    async def read() -> str:
+        async with aio.connect(server.endpoint, tls=expired, timeout=1) as client:
+            with pytest.raises(RequestError) as failed:
+                await client.get("k")
+            return str(failed.value)
 
-    with pytest.raises(CertificateError, match="it expired on 20"):
-        asyncio.run(read())
-    with connect(server.endpoint, tls=expired) as client, pytest.raises(CertificateError, match="it expired on 20"):
-        client.lock("stock").acquire()
+    until(lambda: "certificate expired on 20" in asyncio.run(read()), "the error names the date")
+    with connect(server.endpoint, tls=expired) as client, ThreadPoolExecutor() as pool:
+        log_queue.flush()
+        caplog.clear()
+        waiter = pool.submit(client.lock("stock").acquire, timeout=60)
+        until(lambda: "certificate expired on 20" in caplog.text, "the date is logged")
+        if server_kind == "bundled":
+            renewed = tmp_path / "renewed"
+            renewed.write_bytes(cert.read_bytes() + key.read_bytes())
+            renewed.replace(pem)
+            assert waiter.result()
+        else:
+            assert isinstance(waiter.exception(), CertificateError)
