@@ -7,14 +7,16 @@ import stat
 import sys
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import yaml
 from cryptography import x509
 
 import coord
-from coord.cli import certificates, cluster_folder
+from coord.cli import certificates, cluster_admin, cluster_folder
 from coord.errors import UsageError
 from tests.cli.test_main import run
 
@@ -238,3 +240,9 @@ def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monk
     )
     assert (new.subject, new.public_key(), [*new.extensions]) == (old.subject, old.public_key(), [*old.extensions])
     assert new.not_valid_after_utc == ca.not_valid_after_utc
+
+
+def test_add_user_does_not_count_a_learner_as_a_voter():
+    members = [SimpleNamespace(name=name, learner=name == "c") for name in "abc"]
+    with pytest.raises(UsageError, match=r"not voters: c\."):
+        cluster_admin.check_voters(Mock(members=lambda: members), ["a", "b", "c"])

@@ -28,6 +28,7 @@ from coord.server.member.founding import Membership
 from coord.server.member.replica import Replica
 from coord.server.mvcc.records import record_key
 from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.peer_pb2 import Founding
 from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.runtime.steps import finish
 from coord.server.snapshot.restore import create_restored
@@ -478,5 +479,17 @@ def test_a_server_that_has_grown_or_moved_only_in_its_log_starts(tmp_path: Path,
         shutil.copytree(before, crashed / "data/member/db")
         await member.stop()
         await (await started(in_a_cluster(crashed))).stop()
+
+    run(check)
+
+
+def test_the_last_member_of_a_larger_cluster_starts_at_another_url(tmp_path: Path) -> None:
+    async def check() -> None:
+        founders = [MemberMessage(ID=each, peerURLs=[f"http://127.0.0.1:{each}"]) for each in (7, 8)]
+        last = Membership(MemberIdentity(1, 7), founders[:1], Founding(members=founders), has_state=True)
+        member = open_member(config(tmp_path), asyncio.get_running_loop(), membership=last)
+        await member.start()
+        await member.stop()
+        await (await started(in_a_cluster(tmp_path))).stop()
 
     run(check)

@@ -242,6 +242,7 @@ def test_which_failures_retire_a_connection(kind: str, balancer: Answering, monk
         assert not retires(statuses.TIMED_OUT, after=3, waited=7)  # sent before the last retirement
         assert retires(statuses.TIMED_OUT, after=7, waited=7)
         assert retires(statuses.NO_LEADER, after=2.1, waited=0)
+        assert retires(statuses.ROOT_ONLY, after=2.1, waited=0)
         pool.close()
 
 
