@@ -81,7 +81,7 @@ class Attempt:
 
     def finish(self, error: BaseException | None) -> None:
         """Judge a handler that has just returned, or raised `error`. That is ignored if the outcome is decided."""
-        if self.deadline <= self._hold.backend.now():
+        if self._timeout is not None and self.deadline <= self._hold.backend.now():
             self.time_out()
         elif self._take_decision():
             if self.job.state in ENDED:

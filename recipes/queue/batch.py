@@ -44,8 +44,10 @@ class Batcher:
         return results
 
     def _combine(self, batch: Sequence[Txn]) -> Txn:
+        if not any(self._shared in (each.then[-1:], each.otherwise[-1:]) for each in batch):
+            return Txn(then=tuple(batch))
         nested = tuple(Txn(each.compares, self._own(each.then), self._own(each.otherwise)) for each in batch)
-        return Txn(then=nested if nested == tuple(batch) else nested + self._shared)
+        return Txn(then=nested + self._shared)
 
     def _own(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
         return ops[:-1] if ops[-1:] == self._shared else ops

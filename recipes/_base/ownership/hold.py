@@ -61,7 +61,7 @@ class Hold:
     @property
     def proof(self) -> tuple[Compare, ...]:
         """Transaction conditions that are true only while all keys are owned."""
-        owned = tuple(owns(each.ticket.key, each.fence) for each in self.keys)
+        owned = tuple([owns(ticket.key, fence) for ticket, fence in self.keys])
         return owned if self.value is None else (*owned, has_value(self.key, self.value))
 
     @property
