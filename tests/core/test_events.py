@@ -95,6 +95,14 @@ def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     assert [each.waited > 0 for each in seen if isinstance(each, Acquired)] == [True, False]
 
 
+def test_waiting_for_the_period_of_a_unique_job_is_not_an_acquisition(client, seen):
+    with client.unique("a", period="1h"):
+        pass
+    with pytest.raises(coord.WaitTimeout), client.unique("a", period="1h", on_conflict="wait", timeout=0.3):
+        pass
+    assert sum(isinstance(each, Acquired) for each in seen) == 1
+
+
 def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
     with pytest.raises(coord.LockLost), client.lock("a") as held:
         client.delete(held.key)
