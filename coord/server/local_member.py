@@ -102,6 +102,7 @@ class LocalMember:
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
         self._clears_alarm = False  # whether the alarm that is set or proposed ends without an operator
+        self._had_alarm = False  # at the last check
         self.full_disk = FullDisk(
             replica, network, log_writer, lambda: disk is not None and disk.flusher.disk_full, self.raise_no_space_alarm
         )
@@ -352,8 +353,15 @@ class LocalMember:
         self.full_disk.clear_alarms_of_removed_members()
         if self.full_disk.is_full:
             self.full_disk.check()
-        elif not self._has_alarm():
-            self._clears_alarm &= self._alarm.in_progress  # an operator may raise the next one
-        elif self._clears_alarm and self._has_room():
+        else:
+            self._check_alarm()
+
+    def _check_alarm(self) -> None:
+        """Clear the alarm if there is room. Forget it only after it was set: its proposal may be applied late."""
+        has_alarm = self._has_alarm()
+        if self._had_alarm and not has_alarm and not self._alarm.in_progress:
+            self._clears_alarm = False  # an operator may raise the next one
+        self._had_alarm = has_alarm
+        if has_alarm and self._clears_alarm and self._has_room():
             _log.info("space is available again; accepting writes")
             self._alarm.deactivate()

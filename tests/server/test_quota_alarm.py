@@ -41,6 +41,11 @@ async def shrink(member: LocalMember, keep: int) -> None:
     await member.compaction_finished(member.state.revision)
 
 
+async def apply_alarm(member: LocalMember) -> None:
+    alarm = pb.AlarmRequest(action="ACTIVATE", memberID=member.identity.member_id, alarm="NOSPACE")
+    await member.replica.propose(alarm=alarm)
+
+
 async def has_alarm(member: LocalMember) -> bool:
     """Return whether there is an alarm after the member has had the chance to clear it."""
     for _ in range(3):
@@ -61,9 +66,21 @@ def test_only_the_alarm_for_the_quota_is_cleared_below_half_of_it(tmp_path: Path
             if next_cause == "disk":
                 member.raise_no_space_alarm()
             else:
-                alarm = pb.AlarmRequest(action="ACTIVATE", memberID=member.identity.member_id, alarm="NOSPACE")
-                await member.replica.propose(alarm=alarm)
+                await apply_alarm(member)
             assert await has_alarm(member)
+
+    asyncio.run(main())
+
+
+def test_an_alarm_that_is_applied_after_its_proposal_has_timed_out_is_cleared(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("coord.server.member.admission.NoSpaceAlarm.activate", lambda _: None)
+
+    async def main() -> None:
+        async with running(tmp_path) as member:
+            member.raise_no_space_alarm(for_quota=True)
+            assert not await has_alarm(member)
+            await apply_alarm(member)
+            assert not await has_alarm(member)
 
     asyncio.run(main())
 
