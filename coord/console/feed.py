@@ -116,8 +116,7 @@ class Feed:
             for start, end in self.ranges:
                 group.create_task(self._watch(start, end, max(1, self._start + 1 - backfill)))
             group.create_task(self._check_permissions())
-            prefixes = [start for start, _ in self.ranges] if self.restricted else [b""]
-            await asyncio.wait([group.create_task(self.locks.scan(prefixes))], timeout=PATIENCE)
+            await asyncio.wait([group.create_task(self.locks.scan(self.ranges))], timeout=PATIENCE)
             self.started.set()
 
     async def _read_schemas(self) -> None:

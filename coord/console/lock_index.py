@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 _TICKET: Final = re.compile(rb"[0-9a-f]{1,16}-[0-9a-f]+")
 _CONCURRENCY: Final = 100
+_PAGE: Final = 1000
 
 
 class LockIndex:
@@ -36,15 +37,14 @@ class LockIndex:
         self._revision = 0
         self.complete = False
 
-    async def scan(self, prefixes: Iterable[bytes]) -> None:
-        """Add the contenders that existed before the watch began."""
+    async def scan(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
+        """Add the contenders that existed before the watch began. `ranges` are those that the user may read."""
         try:
             self._add(await self._read_through_leases())
         except PermissionDenied:
-            for prefix in prefixes:
+            for start, end in ranges:
                 with suppress(PermissionDenied):
-                    items = self._client.scan(prefix, timeout=None)
-                    self._add([item async for item in items if _may_contend(item.key, item.lease)])
+                    self._add(await self._read_range(start, end))
         self._deleted.clear()
         self.complete = True
 
@@ -54,6 +54,17 @@ class LockIndex:
         leases = await _read_all(await client.lease.list(), partial(client.lease.time_to_live, keys=True, timeout=None))
         keys = [key for lease in leases for key in lease.keys if _may_contend(key, lease.id)]
         return [item for item in await _read_all(keys, partial(client.get, timeout=None)) if item is not None]
+
+    async def _read_range(self, start: bytes, end: bytes) -> list[KeyValue]:
+        """Read the contenders in a range, skipping the queues. The watch reports what changes between the pages."""
+        found: list[KeyValue] = []
+        while True:
+            page = await self._client.range(start, range_end=end or None, limit=_PAGE, timeout=None)
+            found += [item for item in page.items if _may_contend(item.key, item.lease)]
+            if not page.more:
+                return found
+            last = page.items[-1].key
+            start = b"coord/queues0" if last.startswith(b"coord/queues/") else last + b"\0"
 
     def _add(self, items: Iterable[KeyValue]) -> None:
         self._items = {item.key: item for item in items if item.key not in self._deleted} | self._items

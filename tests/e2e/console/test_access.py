@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import Mock
 
 import httpx2
 import pytest
@@ -13,7 +14,7 @@ import yaml
 from starlette.testclient import TestClient
 
 import coord
-from coord.console import Console
+from coord.console import Console, lock_index
 from coord.types import Access
 from tests.cli.test_main import run
 from tests.e2e.console.support import add_dead_job, contend
@@ -77,6 +78,26 @@ def test_users_see_only_the_buttons_that_they_may_use(store):
             assert "actions/retry" in loaded(browser, "queue?name=mail")
             for path in paths:
                 assert ("data-action" in loaded(browser, path)) == (user == "root"), path
+
+
+def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store, monkeypatch):
+    store.queue("mail").put_many(range(100))
+    for name in ("cart", "credit", "hidden"):
+        contend(store, store.lease.grant(600).id, name, "host", 1)
+    store.auth.add_user("bo", "secret")
+    store.auth.add_role("bo")
+    store.auth.grant_role("bo", "bo")
+    for key, prefix in (("c", True), ("coord/queues/mail/", True), ("single", False)):
+        store.auth.grant("bo", key, prefix=prefix, access=Access.READ)
+    enable_users(store)
+    examined = Mock(wraps=lock_index._may_contend)
+    monkeypatch.setattr(lock_index, "_may_contend", examined)
+    monkeypatch.setattr(lock_index, "_PAGE", 10)
+    with mounted(store) as browser:
+        log_in(browser, "bo")
+        until(lambda: "Still scanning" not in loaded(browser, "locks"), "the scan has finished")
+        assert all(name in loaded(browser, "locks") for name in ("cart", "credit"))
+    assert examined.call_count < 50
 
 
 def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
