@@ -7,6 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
+from coord import aio
 from coord.console.charts import Sample
 from coord.console.commands import Command
 from coord.console.formatting import plural
@@ -127,9 +128,20 @@ async def _confirm_retry(page: PageRequest) -> Prompt:
 
 async def _retry(page: PageRequest) -> str:
     found = page.client.queue(page.text("name"))
-    ids = [page.text("id")] if page.text("id") else [each.id for each in await found.dead(timeout=60)]
+    ids = [page.text("id")] if page.text("id") else await _dead_ids(found)
     retried = [each for each in ids if await found.revive(each)]
     return f"Retried {plural(len(retried), 'job')} of {clip(page.text('name'))} {clip(page.text('id'))}".strip()
+
+
+async def _dead_ids(found: aio.Queue) -> list[str]:
+    """Return the IDs of the dead jobs by priority and age, without keeping their payloads in memory."""
+    jobs: list[tuple[int, float, str]] = []
+    cursor = None
+    while True:
+        listed = await found.dead_page(after=cursor)
+        jobs += [(each.priority, each.put_at, each.id) for each in listed.jobs]
+        if (cursor := listed.cursor) is None:
+            return [job_id for _, _, job_id in sorted(jobs)]
 
 
 async def _confirm_purge(page: PageRequest) -> Prompt:

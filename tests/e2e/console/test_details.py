@@ -9,7 +9,8 @@ import pytest
 
 import coord
 from tests.e2e.console.support import add_dead_job
-from tests.e2e.console.test_http import loaded, mounted
+from tests.e2e.console.test_http import hidden_fields, loaded, mounted
+from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -49,6 +50,17 @@ def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
         second = follow(browser, first, "Next page")
     assert re.findall(r'id=([\w-]+)"', section(first, "Ready") + section(second, "Ready")) == waiting
     assert re.findall(r'id=([\w-]+)"', section(first, "Delayed")) == [delayed]
+
+
+def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
+    store_jobs(store, "mail", 101, "dead")
+    ids = [job.id for job in store.queue("mail").dead()]
+    monkeypatch.delattr(coord.aio.Queue, "dead")  # it has one timeout for all jobs
+    with mounted(store) as browser:
+        second = follow(browser, loaded(browser, "queue?name=mail"), "Next page")
+        assert re.findall(r">([\w-]+)</a><small>", section(second, "Dead jobs")) == ids[20:40]
+        form = hidden_fields(loaded(browser, "actions/retry?name=mail"))
+        assert browser.post("actions/retry?name=mail", data=form).text == "Retried 101 jobs of mail"
 
 
 def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
