@@ -75,6 +75,11 @@ def test_tables_have_no_trailing_spaces(capsys):
     assert capsys.readouterr().out.splitlines() == ["NAME    REMARKS", "a", "longer  yes"]
 
 
+def test_tables_align_wide_and_escaped_characters(capsys):
+    output.table(("ID", "X"), (("日本語", "1"), ("a\n", "2")))
+    assert capsys.readouterr().out.splitlines() == ["ID      X", "日本語  1", r"a\n     2"]
+
+
 def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
     monkeypatch.setenv("COORD_LOCAL", "false")
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
