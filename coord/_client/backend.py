@@ -209,33 +209,33 @@ class BackendBase(Backend):
         """See `Backend.hand_over`."""
         return bool(ticket.ledger.hand_over(ticket, value))
 
-    async def claim(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
-        """See `Backend.claim`."""
+    async def create_key(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
+        """See `Backend.create_key`."""
         tickets = ticket if isinstance(ticket, list) else [ticket]
         ledger: Ledger = tickets[0].ledger
         session: LeaseSession = tickets[0].session
         # A response is useless if the lease may have expired by the time it arrives.
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
         for each in tickets:
-            ledger.begin_claim(each, give_up)
+            ledger.begin_creation(each, give_up)
         try:
             result = await self._commit_repeatable(request, deadline=give_up)
         except OutcomeUnknown:
             session.check()
             raise
         except LeaseNotFound as error:
-            ledger.end_claim(*tickets)
+            ledger.end_creation(*tickets)
             session.mark_lost("expired")
             raise session.loss() from error
         except CoordError as error:
-            ledger.end_claim(*tickets)
+            ledger.end_creation(*tickets)
             if isinstance(error, CallTimeout | Unavailable):
                 session.check()
             raise
         # This comes first: after an interrupt in between, the key is not reused with an outdated `last_fence`.
         if isinstance(result, Joined) and not ledger.accept_join(ticket, result):
             result = Joined(0, None)
-        ledger.end_claim(*tickets)
+        ledger.end_creation(*tickets)
         session.check()
         return result
 

@@ -311,7 +311,7 @@ class Backend(Protocol):
         ...
 
     def ticket_for(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
-        """Create a ticket for an existing key, whose claim writes `value`. Only that value is ever deleted."""
+        """Create a ticket for an existing key, to which `create_key` writes `value`. Only that value is ever deleted."""
         ...
 
     def hand_over(self, ticket: Ticket, value: bytes) -> bool:
@@ -323,12 +323,12 @@ class Backend(Protocol):
         ...
 
     @overload
-    async def claim(self, ticket: Ticket | list[Ticket], request: Txn, *, deadline: float | None) -> TxnResult: ...
+    async def create_key(self, ticket: Ticket | list[Ticket], request: Txn, *, deadline: float | None) -> TxnResult: ...
 
     @overload
-    async def claim(self, ticket: Ticket, request: Join, *, deadline: float | None) -> Joined: ...
+    async def create_key(self, ticket: Ticket, request: Join, *, deadline: float | None) -> Joined: ...
 
-    async def claim(self, ticket: Ticket | list[Ticket], request: Txn | Join, *, deadline: float | None) -> Any:
+    async def create_key(self, ticket: Ticket | list[Ticket], request: Txn | Join, *, deadline: float | None) -> Any:
         """Commit the transaction that creates the key of a ticket, or of several in one session, and record the result.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Discovery of listening sockets, and machine-wide name claims."""
+"""Discovery of listening sockets, and machine-wide named locks."""
 
 from __future__ import annotations
 
@@ -107,10 +107,10 @@ def _address(name: tuple[str, int]) -> tuple[str, int]:
     return name[0].removeprefix("::ffff:"), name[1]  # gRPC listens on IPv4 addresses through IPv6 sockets
 
 
-def claim(name: str) -> int | None:
-    """Claim a name on this machine until the returned descriptor is closed. Return None if it is taken.
+def lock_name(name: str) -> int | None:
+    """Lock a name on this machine until the returned descriptor is closed. Return None if it is taken.
 
-    On Linux the claim is an abstract socket, which is scoped to the network namespace like a port. Elsewhere it is a
+    On Linux the lock is an abstract socket, which is scoped to the network namespace like a port. Elsewhere it is a
     file lock.
     """
     if sys.platform == "linux":

@@ -108,9 +108,9 @@ class Retrier:
         while found is None or found.value != value:
             _, found = await self.swap(key, found, value)
 
-    async def claim(self, ticket: Ticket | list[Ticket], request: Txn) -> TxnResult:
+    async def create_key(self, ticket: Ticket | list[Ticket], request: Txn) -> TxnResult:
         """Commit a transaction that creates the key of a ticket, or of several. See `txn`."""
-        return await self.repeat(lambda deadline: self.backend.claim(ticket, request, deadline=deadline))
+        return await self.repeat(lambda deadline: self.backend.create_key(ticket, request, deadline=deadline))
 
     async def resolve(
         self, request: Txn, ticket: Ticket | None = None, *, in_doubt: bool = False
@@ -126,7 +126,9 @@ class Retrier:
             OutcomeUnknown: Instead of `CallTimeout` or `LeaseLost`, if an attempt may have been applied.
         """
         send: Callable[..., Awaitable[TxnResult]]
-        send = partial(self.backend.txn, repeatable=True) if ticket is None else partial(self.backend.claim, ticket)
+        send = (
+            partial(self.backend.txn, repeatable=True) if ticket is None else partial(self.backend.create_key, ticket)
+        )
         try:
             while True:
                 self.in_doubt = True  # remains set if the request is interrupted

@@ -79,7 +79,7 @@ class DoubleBarrierBase(Named):
         party, key = Participant(ticket), ticket.key
         retrier.backend.hold(ticket, party)
         try:
-            await retrier.claim(ticket, Txn((missing(key),), (Put(key, lease=session.lease),), (Get(key),)))
+            await retrier.create_key(ticket, Txn((missing(key),), (Put(key, lease=session.lease),), (Get(key),)))
             unmarked = Compare(key, Attribute.VERSION, Relation.EQUAL, 1)
             await retrier.txn(Txn((unmarked,), (Put(key, self._waiting, ignore_lease=True),)))
             while not party.group:

@@ -207,13 +207,13 @@ class AddressLock:
         fork.reset_in_child(self)  # a child may outlive this process
 
     def take(self) -> bool:
-        """Try to acquire the claim, without waiting."""
+        """Try to acquire the lock, without waiting."""
         if self._descriptor is None:
-            self._descriptor = listening.claim(self._name)
+            self._descriptor = listening.lock_name(self._name)
         return self._descriptor is not None
 
     def close(self) -> None:
-        """Release the claim."""
+        """Release the lock."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             os.close(descriptor)

@@ -200,10 +200,10 @@ class AsyncServing(Checked):
     async def _register(self, backend: Backend, address: str) -> None:
         layout = self._options.get("layout", "coord")
         cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
-        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as claim:
+        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as lock:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
-            takes_over = not claim.take() or self._master.listening
-            while not claim.take():
+            takes_over = not lock.take() or self._master.listening
+            while not lock.take():
                 await run_async(backend.sleep(until=backend.now() + POLL_SECONDS))
             async_served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
@@ -217,7 +217,7 @@ class AsyncServing(Checked):
                 except UsageError:
                     raise  # the address may be wrong, so it must not outlive this worker
                 except BaseException:
-                    await self._hand_over(claim, registration._declared)
+                    await self._hand_over(lock, registration._declared)
                     raise
 
     async def _watch_ports(self, backend: Backend) -> None:
@@ -228,7 +228,7 @@ class AsyncServing(Checked):
             await async_in_thread(async_served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    async def _hand_over(self, claim: AddressLock, declared: Declared | None) -> None:
+    async def _hand_over(self, lock: AddressLock, declared: Declared | None) -> None:
         """Let another worker replace the registration without a gap."""
         if declared is None:
             return  # an unhealthy instance is not stored in some layouts
@@ -240,13 +240,13 @@ class AsyncServing(Checked):
                 own = (await run_async(backend.range(Get(declared.key), deadline=deadline))).first
                 if own is not None and own.lease != await run_async(declared.settled(deadline=deadline)):
                     return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
-            claim.close()
+            lock.close()
             await self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
                 await self._leave_behind(backend, own)
             else:
-                await run_async(_wait_for_successor(backend, claim, declared))
+                await run_async(_wait_for_successor(backend, lock, declared))
         except CoordError as error:
             logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
 
@@ -265,12 +265,12 @@ class AsyncServing(Checked):
         await run_async(backend.sleep(until=backend.now() + length))
 
 
-async def _wait_for_successor(backend: Backend, claim: AddressLock, declared: Declared) -> None:
-    """Wait while another worker has the claim but has not replaced the registration yet."""
+async def _wait_for_successor(backend: Backend, lock: AddressLock, declared: Declared) -> None:
+    """Wait while another worker has the lock but has not replaced the registration yet."""
     deadline = backend.now() + SUCCESSOR_SECONDS
-    while backend.now() < deadline and not claim.take():
+    while backend.now() < deadline and not lock.take():
         stored = (await backend.range(Get(declared.key), deadline=deadline)).first
         if stored is None or stored.lease != await declared.settled(deadline=deadline):
             return
         await backend.sleep(until=backend.now() + POLL_SECONDS)
-    claim.close()
+    lock.close()

@@ -220,7 +220,7 @@ def test_the_keeper_never_waits_for_an_application_thread() -> None:
         def application(driver: Any = driver, session: Any = session, monitor: Any = monitor) -> None:
             tickets = driver.keeper.ledger
             ticket = tickets.new_ticket(session, b"n", again=True, holder=driver)
-            tickets.begin_claim(ticket, 0.0)
+            tickets.begin_creation(ticket, 0.0)
             tickets.release(ticket, 0.0)
             session.remaining()
             declaration = driver.keeper.declare(b"k", b"1", 10)
@@ -244,7 +244,7 @@ def test_a_key_that_the_keeper_also_deletes_is_not_reused(keeper_interrupts: boo
         driver = ManualDriver()
         tickets, session = driver.keeper.ledger, driver.session()
         ticket = tickets.new_ticket(session, b"n", again=True)
-        ticket.claimed = True
+        ticket.requested = True
         tickets.release(ticket, 0.0)
         steps = [partial(tickets.deleted, ticket, 0.0), driver.poll]
         interrupt.during(*(steps if keeper_interrupts else reversed(steps)))

@@ -32,7 +32,7 @@ async def hold_a_place(backend: Backend) -> None:
     ticket = backend.ticket(session, b"place")
     try:
         request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
-        done = await backend.claim(ticket, request, deadline=backend.now() + PATIENCE)
+        done = await backend.create_key(ticket, request, deadline=backend.now() + PATIENCE)
         watching = backend.watch([WatchTarget(ticket.key)], from_revision=done.header.revision)
         await watching.next(deadline=backend.now() + PATIENCE, session=session)
         watching.close()
@@ -99,7 +99,7 @@ def test_a_withdrawal_is_done_when_its_cancelled_task_ends(times: int, server: S
             for position in range(1, 12):
                 ticket = client._backend.ticket(session._session, b"place")
                 request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
-                await client._backend.claim(ticket, request, deadline=client._backend.now() + PATIENCE)
+                await client._backend.create_key(ticket, request, deadline=client._backend.now() + PATIENCE)
                 await cancelled_at(position, times, withdraw(), pause=0)
                 assert await client.get(ticket.key) is None
 

@@ -57,7 +57,7 @@ def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_clie
 
 
 @pytest.mark.parametrize("error", [ClusterReset, SpaceExceeded])
-@pytest.mark.parametrize("request_name", ["claim", "txn"])  # while it campaigns, and while it takes over
+@pytest.mark.parametrize("request_name", ["create_key", "txn"])  # while it campaigns, and while it takes over
 def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.conf.update(beat_schedule={"often": {"task": "report", "schedule": 0.01}}, beat_max_loop_interval=0.1)

@@ -19,9 +19,9 @@ async def lease_of(backend: Backend, key: bytes) -> int:
     return 0 if found.first is None else found.first.lease
 
 
-async def claim(backend: Backend, ticket: Ticket, value: bytes = b"") -> TxnResult:
+async def create_key(backend: Backend, ticket: Ticket, value: bytes = b"") -> TxnResult:
     request = Txn((missing(ticket.key),), (put(ticket.key, value, lease=ticket.session.lease),))
-    return await backend.claim(ticket, request, deadline=soon(backend))
+    return await backend.create_key(ticket, request, deadline=soon(backend))
 
 
 async def gone(bench: Bench, key: bytes) -> None:
@@ -64,7 +64,7 @@ async def a_session_outlives_its_time_to_live(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(2, deadline=soon(backend))
     ticket = backend.ticket(session, b"s/name")
-    await claim(backend, ticket)
+    await create_key(backend, ticket)
     await backend.sleep(until=backend.now() + 2.5 * session.ttl, session=session)
     assert session.state is LeaseState.HELD
     assert await read(bench.other, ticket.key) is not None
@@ -113,7 +113,7 @@ async def loss_listeners_are_called_once_and_can_be_removed(bench: Bench) -> Non
 async def losing_a_session_takes_its_keys_along(bench: Bench) -> None:
     session = await bench.backend.session(5, deadline=soon(bench.backend))
     ticket = bench.backend.ticket(session, b"s/name")
-    await claim(bench.backend, ticket)
+    await create_key(bench.backend, ticket)
     await bench.lose(session)
     await gone(bench, ticket.key)
 
@@ -137,14 +137,14 @@ async def joining_reads_who_was_there_and_finds_what_it_did_before(bench: Bench)
     for _ in range(3):
         ticket = backend.ticket(session, b"t/name")
         request = Join(ticket.key, b"me", session.lease, b"t/name/", b"t/name0")
-        joined = await backend.claim(ticket, request, deadline=soon(backend))
+        joined = await backend.create_key(ticket, request, deadline=soon(backend))
         assert joined.ahead is not None
         assert [(item.key, item.lease) for item in joined.ahead] == [(key, session.lease) for key in ahead]
         ahead = [ticket.key]
         found = (await bench.other.range(Get(ticket.key), deadline=soon(backend))).first
         assert found is not None
         assert (found.value, found.lease, found.create_revision) == (b"me", session.lease, joined.fence)
-        again = await backend.claim(ticket, request._replace(value=b"you"), deadline=soon(backend))
+        again = await backend.create_key(ticket, request._replace(value=b"you"), deadline=soon(backend))
         assert again == (joined.fence, None)
         assert await read(bench.other, ticket.key) == b"me"
 
@@ -155,7 +155,7 @@ async def nothing_is_claimed_under_a_lost_session(bench: Bench) -> None:
     session = await backend.session(5, deadline=soon(backend))
     ticket = backend.ticket(session, b"t/name")
     await bench.lose(session)
-    assert isinstance(await raised(claim(backend, ticket)), LeaseLost)
+    assert isinstance(await raised(create_key(backend, ticket)), LeaseLost)
     assert await read(bench.other, ticket.key) is None
 
 
@@ -164,7 +164,7 @@ async def several_are_withdrawn_together(bench: Bench) -> None:
     session = await bench.backend.session(5, deadline=soon(bench.backend))
     tickets = [bench.backend.ticket(session, b"t/%d" % number) for number in range(3)]
     for ticket in tickets[:2]:
-        await claim(bench.backend, ticket)
+        await create_key(bench.backend, ticket)
     before = await write(bench.other, b"t/probe")
     assert await bench.backend.withdraw(*tickets)
     for ticket in tickets:
@@ -185,7 +185,7 @@ async def withdrawing_what_was_never_claimed_does_nothing(bench: Bench) -> None:
 async def withdrawing_under_a_lost_session_does_not_raise(bench: Bench) -> None:
     session = await bench.backend.session(5, deadline=soon(bench.backend))
     ticket = bench.backend.ticket(session, b"t/name")
-    await claim(bench.backend, ticket)
+    await create_key(bench.backend, ticket)
     await bench.lose(session)
     await bench.backend.withdraw(ticket)
     await gone(bench, ticket.key)
@@ -195,7 +195,7 @@ async def withdrawing_under_a_lost_session_does_not_raise(bench: Bench) -> None:
 async def a_ticket_leaves_with_its_guard(bench: Bench) -> None:
     session = await bench.backend.session(5, deadline=soon(bench.backend))
     ticket = bench.backend.ticket(session, b"t/name")
-    await claim(bench.backend, ticket)
+    await create_key(bench.backend, ticket)
     guard = Guard()
     bench.backend.hold(ticket, guard)
     await bench.backend.sleep(until=bench.backend.now() + 0.3)
@@ -213,7 +213,7 @@ async def a_guard_has_a_ticket_until_its_limit(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(5, deadline=soon(backend))
     ticket, guard = backend.ticket(session, b"t/name"), Guard()
-    await claim(backend, ticket)
+    await create_key(backend, ticket)
     backend.hold(ticket, guard)
     reported: list[str] = []
     assert backend.limit(ticket, backend.now() + 60, lambda: reported.append("never"))
@@ -229,7 +229,7 @@ async def a_spent_ticket_is_not_withdrawn(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(5, deadline=soon(backend))
     ticket, guard = backend.ticket(session, b"t/name"), Guard()
-    await claim(backend, ticket)
+    await create_key(backend, ticket)
     backend.hold(ticket, guard)
     sent = backend.now()
     await backend.txn(Txn(then=(delete(ticket.key),)), deadline=soon(backend))
@@ -282,7 +282,7 @@ async def closing_takes_every_key_along(bench: Bench) -> None:
     await declared.settled(deadline=soon(backend))
     session = await backend.session(7, deadline=soon(backend))
     ticket = backend.ticket(session, b"c/name")
-    await claim(backend, ticket)
+    await create_key(backend, ticket)
     guard = Guard()
     backend.hold(ticket, guard)
     await bench.close()
@@ -323,7 +323,7 @@ async def nothing_works_after_closing(bench: Bench) -> None:
     ]
     for verb in verbs:
         assert isinstance(await raised(verb), ClosedError), verb
-    assert isinstance(await raised(claim(backend, backend.ticket(session, b"c/m"))), (LeaseLost, ClosedError))
+    assert isinstance(await raised(create_key(backend, backend.ticket(session, b"c/m"))), (LeaseLost, ClosedError))
 
 
 async def _declared(backend: Backend) -> None:

@@ -22,8 +22,8 @@ DELETE_SECONDS = 10.0  # timeout for each deletion by the keeper
 DELETE_INTERVAL = 2.0  # seconds before another deletion is sent next to a slow one
 BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
 
-CONFIRM_FIRST = 0.1  # seconds before repeating a deletion, in case a claim arrives late
-CONFIRM_GROWTH = 3  # repeats after 0.1, 0.3, 0.9, ... seconds, and once the claim can no longer arrive
+CONFIRM_FIRST = 0.1  # seconds before repeating a deletion, in case a creation arrives late
+CONFIRM_GROWTH = 3  # repeats after 0.1, 0.3, 0.9, ... seconds, and once the creation can no longer arrive
 CONFIRM_LAST = 300.0  # maximum delay in seconds
 
 REUSE_NAMES = 1024  # number of names with cached reusable keys
@@ -33,18 +33,18 @@ REUSE_KEYS = 8  # keys cached per name
 class Ledger:
     """The tickets of one client: every key that its locks, elections and queues may have in the store.
 
-    A ticket is recorded before its claim (the transaction that creates its key) is sent. It is removed once the key's
-    deletion is acknowledged or its lease is gone. As long as the server eventually becomes reachable, no key is leaked
-    by an error, a cancellation, a lost response or a garbage-collected guard.
+    A ticket is recorded before the request that creates its key is sent. It is removed once the key's deletion is
+    acknowledged or its lease is gone. As long as the server eventually becomes reachable, no key is leaked by an error,
+    a cancellation, a lost response or a garbage-collected guard.
 
-    **Late claims.** A claim whose response was lost may reach the server after its key was deleted. The deletion is
-    therefore repeated with backoff, and once more after a healthy server would have dropped the claim. A frozen server
-    also executes its backlog when it resumes: in one test, etcd applied two of forty claims after twelve seconds, which
-    blocked those locks for the lifetime of the client. The deletion is repeated a few more times in the background to
-    cover this.
+    **Late creations.** A creation whose response was lost may reach the server after its key was deleted. The deletion
+    is therefore repeated with backoff, and once more after a healthy server would have dropped the creation. A frozen
+    server also executes its backlog when it resumes: in one test, etcd applied two of forty creations after twelve
+    seconds, which blocked those locks for the lifetime of the client. The deletion is repeated a few more times in the
+    background to cover this.
 
     **Key reuse.** A key is normally used once, so that a late request cannot affect another call's key. Where a recipe
-    allows it, a key is reused if its claims and its single deletion all got responses, since no request for it can
+    allows it, a key is reused if its creations and its single deletion all got responses, since no request for it can
     still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
     name, so without reuse each acquisition would make later ones slower. Restoring etcd from a snapshot can bring back
     an earlier use of a key, with an old fencing token; see `accept_join`.
@@ -100,15 +100,15 @@ class Ledger:
         ticket.reuse_prefix, ticket.only_value = None, value
         return ticket.owner is TicketOwner.GUARD and self._context.clock() < ticket.expires_at
 
-    def begin_claim(self, ticket: Ticket, give_up: float) -> None:
-        """Must be called before each claim is sent. The sender gives up at `give_up`."""
-        ticket.claimed = True
-        # A claim may be retried while an earlier attempt is in flight. A response to one does not settle the other.
+    def begin_creation(self, ticket: Ticket, give_up: float) -> None:
+        """Must be called before each creation is sent. The sender gives up at `give_up`."""
+        ticket.requested = True
+        # A retry may be sent while an earlier attempt is in flight. A response to one does not settle the other.
         ticket.late_until = max(ticket.late_until, ticket.pending_until)
         ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
     def accept_join(self, ticket: Ticket, joined: Joined) -> bool:
-        """Return whether this ticket created the key that its claim reports. Otherwise the key is never reused."""
+        """Return whether this ticket created the key that `joined` describes. Otherwise the key is never reused."""
         if joined.ahead is None and ticket.last_fence:
             first_attempt = ticket.late_until == -math.inf
             if first_attempt or joined.fence <= ticket.last_fence:
@@ -118,8 +118,8 @@ class Ledger:
             ticket.last_fence = joined.fence
         return True
 
-    def end_claim(self, *tickets: Ticket) -> None:
-        """Record that the last claim got a response or was definitely not applied, so it is no longer in flight."""
+    def end_creation(self, *tickets: Ticket) -> None:
+        """Record that the last creation is no longer in flight: it got a response, or was definitely not applied."""
         for ticket in tickets:
             ticket.pending_until = -math.inf
 
@@ -157,7 +157,7 @@ class Ledger:
             return False
         ticket.on_expiry = None
         self._limited.pop(ticket, None)
-        if not ticket.claimed or ticket.session.phase is Phase.GONE:
+        if not ticket.requested or ticket.session.phase is Phase.GONE:
             self._remove(ticket)
             return False
         # Clear the holder last, so that garbage collection still releases the ticket after an interrupt.
@@ -179,9 +179,9 @@ class Ledger:
             self._allow_reuse(ticket.reuse_prefix, ticket)
 
     def _repeat_deletion(self, ticket: Ticket, sent: float, late_until: float) -> None:
-        """Schedule another deletion, since a claim may arrive after this one.
+        """Schedule another deletion, since a creation may arrive after this one.
 
-        The first repeat is scheduled early. A cancelled claim often reaches the server just after its deletion, and
+        The first repeat is scheduled early. A cancelled creation often reaches the server just after its deletion, and
         would otherwise block every waiter behind it until the last repeat.
         """
         if sent >= late_until and ticket.confirm_pause > CONFIRM_LAST:
@@ -290,13 +290,13 @@ class Ticket:
         last_fence: The latest create revision of a reusable key, or 0 if it has had none.
         owner: Who is responsible for deleting the key.
         holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
-        claimed: Whether a claim was sent.
+        requested: Whether a creation was sent.
         verified: False once the owner has begun to delete the key in a transaction of its own.
-        pending_until: The latest time the last claim can reach the server.
-        late_until: The latest time an earlier claim that got no response can reach the server.
+        pending_until: The latest time the last creation can reach the server.
+        late_until: The latest time an earlier creation that got no response can reach the server.
         releases: Counts the calls of `Ledger.release`, atomically.
         several_deletions: Whether multiple deletions were sent. One may arrive after another was acknowledged.
-        confirm_pause: Seconds before an acknowledged deletion is repeated, if a claim may arrive late.
+        confirm_pause: Seconds before an acknowledged deletion is repeated, if a creation may arrive late.
         delete_at: When the keeper deletes the key next.
         expires_at: When the ticket expires.
         on_expiry: Called when the ticket expires.
@@ -311,7 +311,7 @@ class Ticket:
     last_fence: int = 0
     owner: TicketOwner = TicketOwner.CALL
     holder: weakref.ref[object] | None = None
-    claimed: bool = False
+    requested: bool = False
     verified: bool = True
     pending_until: float = -math.inf
     late_until: float = -math.inf

@@ -193,7 +193,7 @@ class LeaseSession:
             return Revoke(self.done, now, deadline, self.lease)
         if self._awaits_grant:
             # Each ID is requested only once. A second grant for the same ID could arrive after the lease had expired or
-            # been revoked and resurrect it, along with the key of a late claim that no caller expects.
+            # been revoked and resurrect it, along with the key of a late creation that no caller expects.
             self.lease = self._lease_ids()
             return Grant(self.done, now, deadline, self.lease, self.requested_ttl, self.bound)
         return Renew(self.done, now, deadline, self.lease, self.bound)

@@ -37,7 +37,9 @@ class Receipt:
         backend.hold(ticket, self)
         try:
             put = Put(ticket.key, self.stored, ticket.session.lease)
-            result = await retrier.claim(ticket, Txn((missing(ticket.key),), (*reads, put), (*reads, Get(ticket.key))))
+            result = await retrier.create_key(
+                ticket, Txn((missing(ticket.key),), (*reads, put), (*reads, Get(ticket.key)))
+            )
         except BaseException:
             await backend.withdraw(ticket)
             raise

@@ -166,8 +166,8 @@ class WaitQueue:
     async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> Position:
         """Create the key unless it exists, and read the keys ahead in the same transaction."""
         request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end, self._window)
-        claim: Callable[..., Awaitable[Any]] = partial(self._backend.claim, ticket, request)
-        joined: Joined = await retrier.repeat(claim)
+        create: Callable[..., Awaitable[Any]] = partial(self._backend.create_key, ticket, request)
+        joined: Joined = await retrier.repeat(create)
         fence, ahead = joined
         if not fence:  # a restore of etcd has brought back an earlier use of the key
             raise PositionLost

@@ -165,7 +165,7 @@ class Barrier(BarrierProperties):
     def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
         create = Put(ticket.key, lease=ticket.session.lease)
         request = Txn((missing(ticket.key),), (create, self._all_keys), (self._all_keys,))
-        return _state_after(run_blocking(retrier.claim(ticket, request)))
+        return _state_after(run_blocking(retrier.create_key(ticket, request)))
 
     def _wait(self, ticket: Ticket, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> int:
         own, action = self._own_arrival(state, ticket), self._action

@@ -183,10 +183,10 @@ class Serving(Checked):
     def _register(self, backend: Backend, address: str) -> None:
         layout = self._options.get("layout", "coord")
         cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
-        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as claim:
+        with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as lock:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
-            takes_over = not claim.take() or self._master.listening
-            while not claim.take():
+            takes_over = not lock.take() or self._master.listening
+            while not lock.take():
                 run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
             options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
@@ -200,7 +200,7 @@ class Serving(Checked):
                 except UsageError:
                     raise  # the address may be wrong, so it must not outlive this worker
                 except BaseException:
-                    self._hand_over(claim, registration._declared)
+                    self._hand_over(lock, registration._declared)
                     raise
 
     def _watch_ports(self, backend: Backend) -> None:
@@ -211,7 +211,7 @@ class Serving(Checked):
             in_thread(served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
-    def _hand_over(self, claim: AddressLock, declared: Declared | None) -> None:
+    def _hand_over(self, lock: AddressLock, declared: Declared | None) -> None:
         """Let another worker replace the registration without a gap."""
         if declared is None:
             return  # an unhealthy instance is not stored in some layouts
@@ -223,13 +223,13 @@ class Serving(Checked):
                 own = (run_blocking(backend.range(Get(declared.key), deadline=deadline))).first
                 if own is not None and own.lease != run_blocking(declared.settled(deadline=deadline)):
                     return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
-            claim.close()
+            lock.close()
             self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
                 self._leave_behind(backend, own)
             else:
-                run_blocking(_wait_for_successor(backend, claim, declared))
+                run_blocking(_wait_for_successor(backend, lock, declared))
         except CoordError as error:
             logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
 

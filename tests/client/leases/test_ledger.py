@@ -15,11 +15,11 @@ class Guard:
     """An object that can hold a ticket."""
 
 
-def claimed_ticket(driver: ManualDriver, name: bytes = b"n") -> Ticket:
-    """Return a ticket whose claim was acknowledged."""
+def created_ticket(driver: ManualDriver, name: bytes = b"n") -> Ticket:
+    """Return a ticket whose creation was acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), name)
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     return ticket
 
 
@@ -45,10 +45,10 @@ def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
 
 
 def used_ticket(driver: ManualDriver) -> Ticket:
-    """Return a ticket whose claim and deletion were each sent once and acknowledged."""
+    """Return a ticket whose creation and deletion were each sent once and acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     return ticket
@@ -69,12 +69,12 @@ def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
     assert next_key(driver) != first.key, "two calls never have the same key"
 
 
-def test_a_key_is_not_reused_if_a_claim_may_arrive_late() -> None:
+def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
     for _ in range(2):  # the first never gets a response
-        driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+        driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     deletions_during(driver, 60)
@@ -85,8 +85,8 @@ def test_a_key_is_not_reused_if_a_claim_may_arrive_late() -> None:
 def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)  # the caller's deletion is interrupted
     deletions_during(driver, 60)
     assert ticket.owner is TicketOwner.NOBODY
@@ -97,8 +97,8 @@ def test_a_key_that_two_threads_released_is_not_reused() -> None:
     """Each of the two deletions would make the key available again, and two callers would hold one lock."""
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     for _ in range(2):
         assert driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
@@ -112,8 +112,8 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
     driver = ManualDriver()
     ledger = driver.keeper.ledger
     ticket = ledger.new_ticket(driver.session(), b"n", again=True)
-    ledger.begin_claim(ticket, driver.clock.now() + 5)
-    ledger.end_claim(ticket)
+    ledger.begin_creation(ticket, driver.clock.now() + 5)
+    ledger.end_creation(ticket)
     ledger.release(ticket, driver.clock.now())
 
     class Interleaved(dict[bytes, Ticket]):
@@ -139,7 +139,7 @@ def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
 
 def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
     driver = ManualDriver()
-    ticket = claimed_ticket(driver)
+    ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
     pauses = []
     for _ in range(8):
@@ -153,7 +153,7 @@ def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
 
 def test_a_deletion_without_a_result_is_requested_again() -> None:
     driver = ManualDriver()
-    ticket = claimed_ticket(driver)
+    ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
     forgotten = driver.take(Commit)
     driver.clock.move_to(forgotten.deadline + 1.01)
@@ -161,9 +161,9 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
 
 
 def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
-    """Return a deleted ticket whose claim may still be executed by a server that was frozen."""
+    """Return a deleted ticket whose creation may still be executed by a server that was frozen."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(60), b"n")
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 1)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.clock.advance(1 + SERVER_REQUEST_TIMEOUT)
     driver.answer(driver.take(Commit), error=OutcomeUnknown("frozen"))
@@ -172,7 +172,7 @@ def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
     return ticket
 
 
-def test_the_key_of_a_claim_that_a_frozen_server_executes_late_is_deleted() -> None:
+def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -> None:
     driver = ManualDriver()
     ticket = ticket_with_late_claim(driver)
     assert ticket.owner is TicketOwner.NOBODY, "nobody waits for the repetitions"
@@ -192,10 +192,10 @@ def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
     assert not deletions_during(driver, 600)
 
 
-def test_the_key_of_a_claim_that_arrives_after_its_deletion_is_soon_deleted() -> None:
+def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     began = driver.clock.now()
     driver.keeper.ledger.deleted(ticket, began)
@@ -204,14 +204,14 @@ def test_the_key_of_a_claim_that_arrives_after_its_deletion_is_soon_deleted() ->
     assert len(commits) <= 7
 
 
-def test_the_response_to_a_second_claim_does_not_settle_the_first() -> None:
+def test_the_response_to_a_second_creation_does_not_settle_the_first() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
     first = driver.clock.now() + 5
-    driver.keeper.ledger.begin_claim(ticket, first)
+    driver.keeper.ledger.begin_creation(ticket, first)
     driver.clock.advance(1)
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.end_claim(ticket)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.end_creation(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     commits = deletions_during(driver, 30)
@@ -221,7 +221,7 @@ def test_the_response_to_a_second_claim_does_not_settle_the_first() -> None:
 
 def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard, list[str]]:
     """A ticket that expires after `seconds`, its guard, and a list of the callbacks that were called."""
-    ticket, guard = claimed_ticket(driver), Guard()
+    ticket, guard = created_ticket(driver), Guard()
     reported: list[str] = []
     driver.keeper.ledger.hold(ticket, guard)
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + seconds, lambda: reported.append("over"))
@@ -247,7 +247,7 @@ def test_releasing_a_ticket_removes_its_limit() -> None:
 
 def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
     driver = ManualDriver()
-    ticket = claimed_ticket(driver)
+    ticket = created_ticket(driver)
     driver.keeper.lose(ticket.session, "history")
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     assert driver.keeper.tickets == [ticket]
@@ -258,7 +258,7 @@ def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
 
 def test_deletions_are_sent_in_batches() -> None:
     driver = ManualDriver()
-    tickets = [claimed_ticket(driver) for _ in range(BATCH_LIMIT + 3)]
+    tickets = [created_ticket(driver) for _ in range(BATCH_LIMIT + 3)]
     for ticket in tickets:
         driver.keeper.ledger.release(ticket, driver.clock.now())
     sizes = [len(request.txn.then) for request in driver.poll() if isinstance(request, Commit)]
@@ -267,7 +267,7 @@ def test_deletions_are_sent_in_batches() -> None:
 
 def test_closing_revokes_leases_instead_of_deleting_keys() -> None:
     driver = ManualDriver()
-    ticket = claimed_ticket(driver)
+    ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
     driver.keeper.close(driver.clock.now() + 1)
     requests = driver.poll()
@@ -284,8 +284,8 @@ def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
     woken = driver.wakes
     for _ in range(10):
         ticket = driver.keeper.ledger.new_ticket(session, b"n")
-        driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-        driver.keeper.ledger.end_claim(ticket)
+        driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+        driver.keeper.ledger.end_creation(ticket)
         driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
         driver.keeper.ledger.deleted(ticket, driver.clock.now())
     assert driver.wakes == woken + 1
@@ -293,7 +293,7 @@ def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
 
 def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
     driver = ManualDriver()
-    ticket = claimed_ticket(driver)
+    ticket = created_ticket(driver)
     asleep_until = driver.keeper.next_wake()
     woken = driver.wakes
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
@@ -307,7 +307,7 @@ def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
 def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     asleep_until, woken = driver.keeper.next_wake(), driver.wakes
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
@@ -320,7 +320,7 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
 
 def test_a_limit_wakes_the_keeper_in_time() -> None:
     driver = ManualDriver()
-    ticket, guard = claimed_ticket(driver), Guard()
+    ticket, guard = created_ticket(driver), Guard()
     driver.keeper.ledger.hold(ticket, guard)
     driver.keeper.next_wake()
     woken = driver.wakes

@@ -59,11 +59,11 @@ def leases(client: Client) -> set[int]:
     return set(client.lease.list())
 
 
-async def claim(backend: Backend, session: Session, name: bytes = b"name") -> Ticket:
+async def create_key(backend: Backend, session: Session, name: bytes = b"name") -> Ticket:
     ticket = backend.ticket(session, name)
     request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
     try:
-        await backend.claim(ticket, request, deadline=backend.now() + SECONDS)
+        await backend.create_key(ticket, request, deadline=backend.now() + SECONDS)
     except BaseException:
         await backend.withdraw(ticket)
         raise
@@ -98,7 +98,7 @@ def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, c
     began = time.monotonic()
     try:
         with pytest.raises(LeaseLost):
-            run_blocking(backend.claim(ticket, request, deadline=None))
+            run_blocking(backend.create_key(ticket, request, deadline=None))
         check_elapsed(began, session.ttl + 1, "the claim")
     finally:
         etcd.resume()
@@ -223,7 +223,7 @@ def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
     etcd: ServerProcess, client: Client, other: Client
 ) -> None:
     backend = client._backend
-    ticket = run_blocking(claim(backend, client.session(60)._session))
+    ticket = run_blocking(create_key(backend, client.session(60)._session))
     etcd.pause()
     try:
         with interrupted(0.2):

@@ -1,6 +1,6 @@
 """The simulator's backend: the real client backend code, running on the virtual clock.
 
-Claims, withdrawals and waits come from `coord._client.backend`, as in the blocking and asyncio backends. This module
+Creations, withdrawals and waits come from `coord._client.backend`, as in the blocking and asyncio backends. This module
 only implements waiting (by suspending the coroutine) and requests (by sending a message).
 """
 
