@@ -14,7 +14,7 @@ spec:
       enableServiceLinks: false # they would add COORD_… variables
       containers:
         - name: shop
-          image: coord:1.0.0
+          image: coord:1.1.0
           command: [python, /srv/shop/app.py]
           env:
             - {name: COORD_ENDPOINTS, value: "file:///run/secrets/shop"}
