@@ -60,7 +60,7 @@ class Attempt:
     @property
     def deadline(self) -> float:
         """When the handler times out."""
-        return self._hold.expires_at if self.stage is Stage.RUNNING else math.inf
+        return self._hold.expires_at if self._timeout is not None and self.stage is Stage.RUNNING else math.inf
 
     def keep_waiting(self) -> None:
         """Restart the time after which the keeper frees a job whose handler has not been called."""
@@ -81,7 +81,7 @@ class Attempt:
 
     def finish(self, error: BaseException | None) -> None:
         """Judge a handler that has just returned, or raised `error`. That is ignored if the outcome is decided."""
-        if self._timeout is not None and self.deadline <= self._hold.backend.now():
+        if self.deadline <= self._hold.backend.now():
             self.time_out()
         elif self._take_decision():
             if self.job.state in ENDED:
