@@ -311,7 +311,7 @@ class Backend(Protocol):
         ...
 
     def ticket_for(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
-        """Create a ticket for an existing key, to which `create_key` writes `value`. Only that value is ever deleted."""
+        """Create a ticket for an existing key, which is to be set to `value`. Only that value is ever deleted."""
         ...
 
     def hand_over(self, ticket: Ticket, value: bytes) -> bool:

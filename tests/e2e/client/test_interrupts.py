@@ -38,7 +38,7 @@ STATEFUL = tuple(
         "coord/_client/network_backend",
     )
 )
-SECONDS = 15.0  # how late an interrupted claim may arrive
+SECONDS = 15.0  # how late an interrupted request may arrive
 
 
 class Interrupt(KeyboardInterrupt):

@@ -88,7 +88,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
     assert client.session(2, timeout=SECONDS).lease != session.lease
 
 
-@pytest.mark.real_time("the claim must end with its session, not at a later timeout")
+@pytest.mark.real_time("the request must end with its session, not at a later timeout")
 def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
     backend = client._backend
     session = run_blocking(backend.session(2, deadline=None))
@@ -99,7 +99,7 @@ def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, c
     try:
         with pytest.raises(LeaseLost):
             run_blocking(backend.create_key(ticket, request, deadline=None))
-        check_elapsed(began, session.ttl + 1, "the claim")
+        check_elapsed(began, session.ttl + 1, "the request")
     finally:
         etcd.resume()
 

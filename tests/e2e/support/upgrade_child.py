@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import coord
 
@@ -19,7 +20,7 @@ def main(name: str) -> None:
     with coord.connect(timeout=60) as client:
         queue = client.queue("jobs", ttl=60)
         worker = queue.consume(lambda job: record(f"handled-{name}", job.item)).start()
-        locks = {
+        locks: dict[str, Any] = {
             "lock": client.lock("stock", ttl=60),
             "writer": client.rwlock("stock", ttl=60).write(),
             "permit": client.semaphore("stock", 1, ttl=60),
