@@ -72,3 +72,23 @@ def test_a_retry_recognizes_its_own_key(kind: str) -> None:
     after = cycle(client, kind)
     assert after.key == before.key
     assert after.fence > before.fence
+
+
+def test_a_waiter_that_times_out_leaves_with_one_write_and_its_key_is_reused() -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    before = cycle(client, "lock")
+    with Lock(sandbox.client(), "a"), patch.object(client, "_delete") as delete:
+        assert not Lock(client, "a").acquire(timeout=1)
+    delete.assert_not_called()
+    assert cycle(client, "lock").key == before.key
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_waiter_that_times_out_does_not_enter_without_a_response(applied: bool) -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    with Lock(sandbox.client(), "a"):
+        lose_responses(client, applied, skip=1)
+        assert not Lock(client, "a").acquire(timeout=1)
+    assert sandbox.server.keys(b"") == []
