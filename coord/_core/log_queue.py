@@ -29,6 +29,10 @@ class _Format(NamedTuple):
     level: int
     text: str
 
+    def log(self, *args: object, error: BaseException | None = None) -> None:
+        with fork.blocked():  # a child that inherits the locked buffer of a stream would hang when it writes
+            self.logger.log(self.level, self.text, *args, exc_info=error)
+
 
 class LogQueue:
     """Logs messages in order, in a thread that exists only while there are any. Summarizes bursts."""
@@ -94,12 +98,12 @@ class LogQueue:
         if self._counts[kind] > BURST_LIMIT:
             self._omitted[kind] = args
         else:
-            kind.logger.log(kind.level, kind.text, *args, exc_info=error)
+            kind.log(*args, error=error)
 
     def _summarize(self) -> None:
         for kind, args in self._omitted.items():
             text = "%d similar messages were omitted, the last of which is: " + kind.text
-            kind.logger.log(kind.level, text, self._counts[kind] - BURST_LIMIT, *args)
+            kind._replace(text=text).log(self._counts[kind] - BURST_LIMIT, *args)
         self._counts.clear()
         self._omitted.clear()
         self._burst_end = time.monotonic() + BURST_SECONDS

@@ -137,3 +137,39 @@ print(os.wait()[1])
 @pytest.mark.linux
 def test_a_child_can_retry_if_it_was_forked_during_the_first_retry_of_another_thread() -> None:
     assert subprocess.check_output([sys.executable, "-c", FORK_DURING_IMPORT], text=True, timeout=90) == "0\n"
+
+
+FORK_WHILE_LOGGING = """
+import logging, os, signal, threading, time
+import coord
+from coord._core import fork
+
+def write(record):
+    with buffer_lock:
+        writing.set()
+        time.sleep(0.2)
+        os.write(1, f" {record.args[0]} ".encode())
+
+fork.BLOCK_SECONDS = 60
+buffer_lock, writing = threading.Lock(), threading.Event()
+logging.getLogger("coord").setLevel(logging.INFO)
+logging.getLogger("coord.ownership").addFilter(write)
+client = coord.connect("memory://")
+client.election("first").campaign()
+client.election("pending").campaign()
+writing.wait()
+if os.fork() == 0:
+    signal.alarm(20)
+    writing.clear()
+    coord.connect(client.endpoints).election("child").campaign()
+    writing.wait()
+    with buffer_lock:
+        os._exit(0)
+print(os.wait()[1])
+"""
+
+
+@pytest.mark.linux
+def test_a_child_can_log_if_it_was_forked_while_an_election_was_being_logged() -> None:
+    output = subprocess.check_output([sys.executable, "-c", FORK_WHILE_LOGGING], text=True, timeout=90)
+    assert sorted(output.split()) == ["0", "child", "first", "pending"]
