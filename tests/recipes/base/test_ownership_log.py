@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -166,3 +168,17 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     assert len(locks) == BURST_LIMIT
     assert leadership.startswith("leadership 'x' was lost")
     assert summary.startswith(f"{1000 - BURST_LIMIT} similar messages were omitted")
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(log_queue, "add", interrupt)
+    election = coord.Election(client, "x")
+    with suppress(KeyboardInterrupt), election.lead():
+        pass
+    gc.collect()
+    client.keep()
+    assert election.candidates() == []
