@@ -6,7 +6,7 @@ import gc
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -14,6 +14,7 @@ import pytest
 import coord
 from coord._core.log_queue import BURST_LIMIT, log_queue
 from coord.ops import Delete, Txn
+from coord.testing.server import FaultyServer
 from coord.types import Locks, Once, RLock, RWLock, Semaphore, Unique
 from tests.support.direct_backend import DirectBackend, Sandbox
 from tests.support.waiting import PATIENCE, until
@@ -114,7 +115,9 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
     assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
 
 
-def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["outage", "revocation", "deletion"])
+def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixture, fault: str) -> None:
     caplog.set_level(logging.INFO, "coord")
     running = threading.Event()
 
@@ -122,15 +125,24 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
         running.set()
         job.lost.wait(PATIENCE if job.attempts == 1 else 0)
 
-    with coord.connect("memory://") as client, client.partitioner("x-shards", shards=1, ttl=3) as part:
+    with (
+        FaultyServer() as server,
+        coord.connect(server.url) as client,
+        client.partitioner("x-shards", shards=1, ttl=3) as part,
+    ):
         queue = client.queue("x-mail", ttl=3)
         job_id = queue.put("item")
         queue.consume(handle).start()
         client.every("365d", name="x-cleanup", ttl=3).start(lambda: None)
         until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
-        client.lease.revoke(client.session(3).lease)
+        if fault == "revocation":
+            client.lease.revoke(client.session(3).lease)
+        elif fault == "deletion":
+            leased = [item.key for item in client.range("", prefix=True).items if item.lease]
+            client.txn().then(*map(Delete, leased)).commit()
+        with server.partition() if fault == "outage" else nullcontext():
+            until(lambda: sum(" was lost: " in each for each in logged(caplog)) >= 4, "the losses are logged")
         queue.join(PATIENCE)
-        until(lambda: sum(" was lost: " in each for each in logged(caplog)) >= 4, "the losses are logged")
     assert sorted(each.partition(" was lost: ")[0] for each in logged(caplog) if " was lost: " in each) == [
         f"job {job_id!r} in queue 'x-mail'",
         "lock 'x-cleanup'",
