@@ -233,7 +233,7 @@ class BackendBase(Backend):
                 session.check()
             raise
         # This comes first: after an interrupt in between, the key is not reused with an outdated `last_fence`.
-        if isinstance(result, Joined) and not ledger.accept_join(ticket, result):
+        if isinstance(result, Joined) and not ledger.accept_join(tickets[0], result):
             result = Joined(0, None)
         ledger.end_creation(*tickets)
         session.check()
