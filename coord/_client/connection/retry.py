@@ -17,12 +17,14 @@ from coord._client.http2.exchange import TransportError
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._wire import error_mapping
+from coord._wire.statuses import DEADLINE_EXCEEDED, Status
 from coord.errors import RequestRefused
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
 DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts; bounds the time to reconnect after a restart
 ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds per attempt while there are other endpoints to try
 TIME_LEFT_MINIMUM: Final = 0.02  # do not start an attempt with fewer seconds left
+NEAR_DEADLINE: Final = 0.5  # with fewer seconds left, an attempt may time out only because it is so short
 MAX_LOGINS: Final = 2  # per call; a concurrent user change can immediately invalidate the first new token
 
 
@@ -61,6 +63,7 @@ class Attempts:
         pauses_next: Whether the last failure ended a round.
         avoid: Endpoints that failed in this round and should be tried last.
         earlier: The attempts of a read that are still open on silent or slow members.
+        late_failure: The last failure that ended a round near the deadline and was not a timeout.
     """
 
     call: Call[Any]
@@ -79,6 +82,7 @@ class Attempts:
     pauses_next: bool = False
     avoid: frozenset[Endpoint] = frozenset()
     earlier: tuple[Any, ...] = ()
+    late_failure: tuple[Endpoint, Status] | None = None
 
     def failed(self, failure: TransportError, now: float, *, fresh: bool, can_login: bool) -> None:
         """Record a failed attempt.
@@ -107,17 +111,21 @@ class Attempts:
             self.avoid = frozenset()  # all endpoints were tried: start again
             self.rounds += 1
             self.pauses_next = True
+            if self._time_left(now) < NEAR_DEADLINE and failure.status.code != DEADLINE_EXCEEDED:
+                self.late_failure = self.endpoint, failure.status
+
+    def _time_left(self, now: float) -> float:
+        return math.inf if self.deadline is None else self.deadline - now
 
     def is_expired(self, now: float) -> bool:
         """Return whether too little time is left for another attempt."""
-        return self.deadline is not None and self.deadline - now < TIME_LEFT_MINIMUM
+        return self._time_left(now) < TIME_LEFT_MINIMUM
 
     def delay(self, now: float) -> float:
         """Return the seconds to wait before the next attempt. It gets at least half of the remaining time."""
         if not self.pauses_next:
             return 0.0
-        left = math.inf if self.deadline is None else self.deadline - now
-        return min(jittered(exponential_delay(self.rounds, DELAY_FIRST, DELAY_LIMIT)), left / 2)
+        return min(jittered(exponential_delay(self.rounds, DELAY_FIRST, DELAY_LIMIT)), self._time_left(now) / 2)
 
     def is_unknown(self, failure: TransportError) -> bool:
         """Return whether this is a write that may have been applied despite the failure."""
@@ -129,14 +137,18 @@ class Attempts:
         Raises:
             RequestError: Always. It has a cause unless the server rejected the request.
         """
+        endpoint, status = self.endpoint, failure.status
+        if self.late_failure and status.code == DEADLINE_EXCEEDED and not failure.sent:
+            # The last attempt has only milliseconds to connect. Its timeout would hide "connection refused".
+            endpoint, status = self.late_failure
         elapsed = round(now - self.started, 3)
         made = error_mapping.error(
-            failure.status,
+            status,
             write=self.call.write,
             sent=failure.sent,
             request=self.call.request,
             user=self.user,
-            endpoint=self.endpoint.address,
+            endpoint=endpoint.address,
             attempts=self.count,
             unanswered=self.unanswered,
             elapsed=elapsed,

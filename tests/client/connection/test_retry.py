@@ -140,6 +140,21 @@ def test_after_the_deadline_the_last_failure_is_raised(status: Status, kind: typ
     assert "2 attempts" in caught.value.__notes__[0]
 
 
+@pytest.mark.parametrize(
+    ("write", "sent", "kind", "endpoint"),
+    [(True, False, Unavailable, "a:1"), (False, True, CallTimeout, "b:1"), (True, True, OutcomeUnknown, "b:1")],
+)
+def test_the_timeout_of_a_short_last_attempt_does_not_hide_the_cause(
+    write: bool, sent: bool, kind: type[RequestError], endpoint: str
+) -> None:
+    call = Call(write=write, deadline=5.0)
+    call.fail(REFUSED, 4.97)
+    call.attempts.endpoint = B
+    with pytest.raises(kind) as caught:
+        call.fail(DEADLINE if sent else CONNECT_TIMED_OUT, 5.0, sent=sent)
+    assert caught.value.endpoint == endpoint
+
+
 def test_the_wait_leaves_time_for_the_attempt() -> None:
     call = Call(deadline=5.0)
     for _ in range(10):
