@@ -268,9 +268,9 @@ class BackendBase(Backend):
             each.ledger.deleted(each, sent)
         return known
 
-    def hold(self, ticket: Any, guard: object) -> None:
+    def hold(self, ticket: Any, holder: object) -> None:
         """See `Backend.hold`."""
-        ticket.ledger.hold(ticket, guard)
+        ticket.ledger.hold(ticket, holder)
 
     def verify(self, ticket: Any, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
         """See `Backend.verify`."""

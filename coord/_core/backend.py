@@ -12,7 +12,7 @@ A coroutine therefore never has to wait for two things and needs no concurrency.
 is sent.
 
 **Cleanup.** A coroutine that creates a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it has
-transferred the ticket to a guard with `Backend.hold`. `withdraw` is uninterruptible and takes bounded time. If the
+transferred the ticket to a holder with `Backend.hold`. `withdraw` is uninterruptible and takes bounded time. If the
 server does not respond, the keeper retries until the key is deleted.
 """
 
@@ -306,7 +306,7 @@ class Backend(Protocol):
             name: Prefix of the key.
             again: Allow reusing a key if no request for it can still be in flight. Only for recipes that identify
                 owners by create revision rather than by key.
-            holder: The guard that owns the ticket, as after `hold`. Otherwise the running call owns it.
+            holder: The object that owns the ticket, as after `hold`. Otherwise the running call owns it.
         """
         ...
 
@@ -349,8 +349,8 @@ class Backend(Protocol):
         """
         ...
 
-    def hold(self, ticket: Ticket, guard: object) -> None:
-        """Transfer the ticket from the current call to `guard`. It is released when the guard is garbage-collected."""
+    def hold(self, ticket: Ticket, holder: object) -> None:
+        """Transfer the ticket from the current call to `holder`. Collecting `holder` releases the ticket."""
         ...
 
     def verify(self, ticket: Ticket, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
@@ -368,12 +368,12 @@ class Backend(Protocol):
         ...
 
     def limit(self, ticket: Ticket, until: float, over: Callable[[], None]) -> bool:
-        """Release a guard's ticket at `until`, unless the guard releases it first.
+        """Release a holder's ticket at `until`, unless the holder releases it first.
 
         The keeper then calls `over` on its own thread, so `over` must not block. Calling this again replaces the limit.
 
         Returns:
-            False if the guard no longer owns the ticket.
+            False if the holder no longer owns the ticket.
         """
         ...
 

@@ -150,7 +150,7 @@ async def joining_reads_who_was_there_and_finds_what_it_did_before(bench: Bench)
 
 
 @scenario
-async def nothing_is_claimed_under_a_lost_session(bench: Bench) -> None:
+async def nothing_is_created_under_a_lost_session(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(5, deadline=soon(backend))
     ticket = backend.ticket(session, b"t/name")
@@ -174,7 +174,7 @@ async def several_are_withdrawn_together(bench: Bench) -> None:
 
 
 @scenario
-async def withdrawing_what_was_never_claimed_does_nothing(bench: Bench) -> None:
+async def withdrawing_what_was_never_created_does_nothing(bench: Bench) -> None:
     session = await bench.backend.session(5, deadline=soon(bench.backend))
     before = await write(bench.other, b"t/probe")
     assert await bench.backend.withdraw(bench.backend.ticket(session, b"t/name"))

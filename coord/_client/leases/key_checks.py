@@ -39,7 +39,7 @@ class _GuardedKey:
     @property
     def expected(self) -> bool:
         """Whether the key should exist, which is not the case once this client has begun to delete it."""
-        return self.ticket.owner is TicketOwner.GUARD and self.ticket.verified
+        return self.ticket.owner is TicketOwner.HOLDER and self.ticket.verified
 
 
 class _Check(NamedTuple):

@@ -35,7 +35,7 @@ class Ledger:
 
     A ticket is recorded before the request that creates its key is sent. It is removed once the key's deletion is
     acknowledged or its lease is gone. As long as the server eventually becomes reachable, no key is leaked by an error,
-    a cancellation, a lost response or a garbage-collected guard.
+    a cancellation, a lost response or a garbage-collected holder.
 
     **Late creations.** A creation whose response was lost may reach the server after its key was deleted. The deletion
     is therefore repeated with backoff, and once more after a healthy server would have dropped the creation. A frozen
@@ -98,7 +98,7 @@ class Ledger:
         """See `coord._core.backend.Backend.hand_over`."""
         # This comes first, so that a deletion is either conditional or has been decided before the check below.
         ticket.reuse_prefix, ticket.only_value = None, value
-        return ticket.owner is TicketOwner.GUARD and self._context.clock() < ticket.expires_at
+        return ticket.owner is TicketOwner.HOLDER and self._context.clock() < ticket.expires_at
 
     def begin_creation(self, ticket: Ticket, give_up: float) -> None:
         """Must be called before each creation is sent. The sender gives up at `give_up`."""
@@ -123,18 +123,18 @@ class Ledger:
         for ticket in tickets:
             ticket.pending_until = -math.inf
 
-    def hold(self, ticket: Ticket, guard: object) -> None:
-        """Transfer the ticket to `guard`, which is weakly referenced. Collecting `guard` releases the ticket."""
-        ticket.owner = TicketOwner.GUARD
-        ticket.holder = weakref.ref(guard, partial(self._on_collected, ticket))
+    def hold(self, ticket: Ticket, holder: object) -> None:
+        """Transfer the ticket to `holder`, which is weakly referenced. Collecting `holder` releases the ticket."""
+        ticket.owner = TicketOwner.HOLDER
+        ticket.holder = weakref.ref(holder, partial(self._on_collected, ticket))
 
     def limit(self, ticket: Ticket, expires_at: float, on_expiry: Callable[[], None]) -> bool:
         """Expire the ticket at `expires_at`, then call `on_expiry` on the keeper's thread.
 
-        A new limit replaces the previous one. Returns False if the guard no longer owns the ticket.
+        A new limit replaces the previous one. Returns False if the holder no longer owns the ticket.
         """
         previous = ticket.expires_at
-        if ticket.owner is not TicketOwner.GUARD or previous <= self._context.clock():
+        if ticket.owner is not TicketOwner.HOLDER or previous <= self._context.clock():
             return False
         ticket.on_expiry, ticket.expires_at = on_expiry, expires_at
         in_time = self._context.clock() < previous  # otherwise the keeper may have acted on the previous limit
@@ -238,10 +238,10 @@ class Ledger:
         return min([due, *(ticket.expires_at for ticket in self._limited.copy())])
 
     def poll(self, now: float, requests: list[Request]) -> None:
-        """Release expired tickets and those of collected guards, and issue the deletions that are due."""
+        """Release expired tickets and those of collected holders, and issue the deletions that are due."""
         while self._collected:
             ticket = self._collected.popleft()
-            if ticket.owner is TicketOwner.GUARD:
+            if ticket.owner is TicketOwner.HOLDER:
                 self.release(ticket, now)
         for ticket in [each for each in self._limited.copy() if each.expires_at <= now]:
             self._limited.pop(ticket, None)
@@ -276,7 +276,7 @@ class TicketOwner(enum.Enum):
     """Who is responsible for deleting the key of a ticket."""
 
     CALL = "call"  # a running call
-    GUARD = "guard"  # the ticket's holder, or the keeper once the holder is garbage-collected
+    HOLDER = "holder"  # the ticket's holder, or the keeper once the holder is garbage-collected
     KEEPER = "keeper"  # the ticket was released, and the keeper deletes the key if the caller does not
     NOBODY = "nobody"  # the key was deleted or never existed
 
@@ -289,7 +289,7 @@ class Ticket:
         reuse_prefix: The key's prefix if it is reusable, otherwise None.
         last_fence: The latest create revision of a reusable key, or 0 if it has had none.
         owner: Who is responsible for deleting the key.
-        holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
+        holder: The object that holds the ticket: usually a hold, or a placeholder for a waiting call.
         requested: Whether a creation was sent.
         verified: False once the owner has begun to delete the key in a transaction of its own.
         pending_until: The latest time the last creation can reach the server.

@@ -161,7 +161,7 @@ def client(members: Members) -> Iterator[coord.Client]:
         members.first.set_link(Link.UP)
 
 
-def test_a_lock_becomes_free_after_its_late_claim(
+def test_a_lock_becomes_free_after_its_late_creation(
     client: coord.Client, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)

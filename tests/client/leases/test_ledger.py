@@ -160,7 +160,7 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
     assert deleted(driver.take(Commit)) == [ticket.key]
 
 
-def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
+def ticket_with_late_creation(driver: ManualDriver) -> Ticket:
     """Return a deleted ticket whose creation may still be executed by a server that was frozen."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(60), b"n")
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 1)
@@ -174,7 +174,7 @@ def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
 
 def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -> None:
     driver = ManualDriver()
-    ticket = ticket_with_late_claim(driver)
+    ticket = ticket_with_late_creation(driver)
     assert ticket.owner is TicketOwner.NOBODY, "nobody waits for the repetitions"
     assert not driver.keeper.tickets
     began = driver.clock.now()
@@ -188,7 +188,7 @@ def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -
 
 def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
     driver = ManualDriver()
-    ticket_with_late_claim(driver).session.mark_lost("expired")
+    ticket_with_late_creation(driver).session.mark_lost("expired")
     assert not deletions_during(driver, 600)
 
 

@@ -89,7 +89,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
 
 
 @pytest.mark.real_time("the request must end with its session, not at a later timeout")
-def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
+def test_a_creation_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
     backend = client._backend
     session = run_blocking(backend.session(2, deadline=None))
     ticket = backend.ticket(session, b"name")

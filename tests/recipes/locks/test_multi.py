@@ -76,7 +76,7 @@ def test_requests() -> None:
     assert len(client.requests) == 2
     client.requests.clear()
     three.acquire().release()
-    # One claim per name, one read of all of them, and one deletion.
+    # One creation per name, one read of all of them, and one deletion.
     assert len(client.requests) == 3 + 1 + 1
 
 

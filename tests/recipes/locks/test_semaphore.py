@@ -38,7 +38,7 @@ def test_requests() -> None:
     waiter.requests.clear()
     waiter.while_waiting.append(lambda: held[0].release())
     Semaphore(waiter, "pool", 2).acquire().release()
-    assert len(waiter.requests) == 3  # a claim, a read after the wait, and a release
+    assert len(waiter.requests) == 3  # a creation, a read after the wait, and a release
 
 
 def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytest.LogCaptureFixture) -> None:

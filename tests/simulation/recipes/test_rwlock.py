@@ -24,7 +24,7 @@ def requests_of(made: RWLockScenario) -> int:
 
 
 def test_uncontended_reading_is_two_round_trips() -> None:
-    # The session grant, the claim and the release, plus one write for a writer.
+    # The session grant, the creation and the release, plus one write for a writer.
     assert requests_of(RWLockScenario(FirstChoices(), Shape(programs=("r",), hold=0.0))) == 3
     assert requests_of(RWLockScenario(FirstChoices(), Shape(programs=("w",), hold=0.0))) == 4
 
@@ -40,7 +40,7 @@ def test_a_writer_behind_many_readers_looks_a_few_times() -> None:
     looks = []
     for seed in range(300):
         made = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)
-        # Two grants, a claim and a release each, and the writer's write. The rest are reads.
+        # Two grants, a creation and a release each, and the writer's write. The rest are reads.
         extra = requests_of(made) - 2 - 17 * 2 - 1
         if made.wrote == [max(made.entered)]:  # every reader came before it
             looks.append(extra)
