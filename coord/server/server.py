@@ -559,6 +559,6 @@ async def _advise_join(member: LocalMember) -> None:
         await changed.wait()
         changed.clear()
     _log.warning(
-        "this member has grown into a cluster; add --join to its flags, or it may found a new one if it loses its disk",
+        "this member has grown into a cluster; add --join to its flags, or it may start a new one if it loses its disk",
         join=",".join(url for each in others for url in each.peerURLs),
     )

@@ -77,7 +77,7 @@ def comparable(response: Any, request: Any) -> Any:
 
 
 def ties_removed(response: rpc_pb2.RangeResponse, request: rpc_pb2.RangeRequest) -> Any:
-    """The order of ties is unspecified, and so is which of them a limit returns."""
+    """Keys that sort equally have no defined order, so a limit may return any of them."""
     field = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
     order = [getattr(kv, field) for kv in response.kvs if not (field == "value" and request.keys_only)]
     records = sorted(kv.SerializeToString() for kv in response.kvs) if request.limit <= 0 else len(response.kvs)

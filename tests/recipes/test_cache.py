@@ -90,7 +90,7 @@ def test_waiting_for_own_writes() -> None:
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1
         assert cache.wait_for(2).revision == 2
-        assert len(client.requests) == 1, "the revision is known already"
+        assert len(client.requests) == 1, "expected no request for a revision that the cache has"
         sandbox.server.put(b"app/a", b"1")
         with pytest.raises(WaitTimeout, match="to reach revision 3") as caught:
             cache.wait_for(3, timeout=0)

@@ -55,7 +55,7 @@ IDLE_SECONDS: Final = 10.0
 """Connections idle for longer than this are not reused, since a firewall may have silently dropped them."""
 
 CHECK_SECONDS: Final = 0.25
-"""How long a call waits before a health check is sent next to it, and how long that check may take."""
+"""How long a call waits before a health check is sent in parallel, and how long that check may take."""
 
 GREETING_SECONDS: Final = 2 * CHECK_SECONDS
 """A server is silent if a new connection gets no response for this long."""

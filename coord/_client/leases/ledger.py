@@ -19,7 +19,7 @@ from coord.errors import CoordError
 from coord.ops import Compare, Delete, Txn
 
 DELETE_SECONDS = 10.0  # timeout for each deletion by the keeper
-DELETE_INTERVAL = 2.0  # seconds before another deletion is sent next to a slow one
+DELETE_INTERVAL = 2.0  # seconds before a slow deletion is sent again
 BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
 
 CONFIRM_FIRST = 0.1  # seconds before repeating a deletion, in case a creation arrives late

@@ -7,7 +7,7 @@ The local clock decides whether the lease is still valid. The TTL counts from wh
 *sent*. The server started counting later, so a lease that is HELD here also exists there, provided that the clocks
 drift apart by less than the safety margin.
 
-A slow request is not abandoned. Another attempt is sent next to it, and a response to any of them counts.
+A slow request is not abandoned. Another attempt is sent in parallel, and a response to any of them counts.
 """
 
 from __future__ import annotations

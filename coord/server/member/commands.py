@@ -19,7 +19,7 @@ _CHANGE_VERSION = 2
 """The envelope version of the changes in `CHANGE_VERSIONS`. An older server must stop there, not misread their kind."""
 
 MAX_VERSION = 3
-"""The envelope version of entries with a time. An older server that ignored it would later report wrong times."""
+"""The envelope version of entries with a timestamp. An older server must stop there, or it would lose the times."""
 
 _KINDS_ADDED = {
     1: "put delete_range txn compaction lease_grant lease_revoke lease_checkpoint alarm "

@@ -66,7 +66,7 @@ def test_s087_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     peer = member.peer(2)
     assert (peer.state, peer.pending_snapshot, peer.next, peer.paused) == (ProgressState.PROBE, 0, next_index, True)
     member.node.report_snapshot(2, ok=False)
-    assert peer.next == next_index, "told twice"
+    assert peer.next == next_index, "a second report must have no effect"
     assert member.propose() == []
     assert len(member.hear(Kind.HEARTBEAT_RESP, 2)) == 1
 

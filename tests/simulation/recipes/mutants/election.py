@@ -97,7 +97,7 @@ def _(stack: contextlib.ExitStack) -> None:
             watcher.stream = None
             if watcher.spec.range_end:
                 self.drop([watcher.token])
-                watcher.inbox.fail(Compacted("the watch is made anew", compact_revision=0))
+                watcher.inbox.fail(Compacted("the watch must be recreated", compact_revision=0))
 
     def replace(self: Observer, items: Any, revision: int) -> Any:
         self._reported = NOTHING_REPORTED
