@@ -11,6 +11,7 @@ from coord.recipes import RECIPES
 from tests.style.sources import ROOT
 
 GUIDES = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "docs/guides").glob("*.md"))
+API_LINKS = "".join(re.findall(r"^\*\*API reference:\*\*(?:.+\n)+?(?!\[)", GUIDES, re.M))
 SOURCES = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "recipes").rglob("*.py"))
 STORED_KEYS = (ROOT / "docs/reference/stored-keys.md").read_text(encoding="utf-8")
 
@@ -24,7 +25,7 @@ LISTED_UNDER = {
 
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_guide_describes_it(recipe: str) -> None:
-    assert re.search(rf"[.`]{recipe}\(|coord\.{recipe}\b", GUIDES), "no page in docs/guides shows this recipe"
+    assert f"[`coord.{recipe}`][]" in API_LINKS, "no guide has this recipe in its line of API reference links"
 
 
 @pytest.mark.parametrize("recipe", sorted(RECIPES.keys() - WITHOUT_OWN_KEYS))
@@ -35,7 +36,7 @@ def test_its_keys_are_listed(recipe: str) -> None:
 
 def test_every_key_range_is_listed_and_identifies_a_namespace() -> None:
     listed = set(re.findall(r"\| `coord/([a-z-]+)/", STORED_KEYS))
-    used = set(re.findall(r'own_range\(b"([a-z-]+)"', SOURCES))
-    assert "events" in used
+    used = set(re.findall(r'(?:own_range\(b"|b"coord/)([a-z-]+)', SOURCES))
+    assert {"events", "queues"} <= used
     assert used <= listed
     assert [name for name in listed if not RECIPE_KEY.match(f"coord/{name}/".encode())] == []
