@@ -166,7 +166,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, ClusterReset.
+            ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
         if self.revision < at_least:
             await self.wait_for(at_least, timeout=timeout)
@@ -178,7 +178,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, ClusterReset.
+            ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
         deadline = client_deadline(self._client, timeout)
         with self._followed().waking(AsyncMailbox()) as changed:

@@ -342,7 +342,7 @@ async def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) ->
     Provisional: it may change in a minor release.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     from coord.recipes.locks.graph import async_lock_graph
 
@@ -778,7 +778,7 @@ async def instances(service: str = "", *, layout: Layout = "coord", timeout: Tim
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     from coord.recipes.registry.discover import async_instances
 

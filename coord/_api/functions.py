@@ -344,7 +344,7 @@ def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockG
     Provisional: it may change in a minor release.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     from coord.recipes._blocking.locks.graph import lock_graph
 
@@ -777,7 +777,7 @@ def instances(service: str = "", *, layout: Layout = "coord", timeout: Timeout =
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     from coord.recipes._blocking.registry.discover import instances
 

@@ -38,7 +38,7 @@ class AsyncAuth(Checked):
         """Enable authentication. The user ``root`` with the role ``root`` must exist.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.AUTH_ENABLE, no_result), timeout)
 
@@ -46,7 +46,7 @@ class AsyncAuth(Checked):
         """Disable authentication, giving every client full access.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.AUTH_DISABLE, no_result), timeout)
 
@@ -55,7 +55,7 @@ class AsyncAuth(Checked):
 
         Raises:
             Unsupported: If the server is older than etcd 3.5.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(query(methods.AUTH_STATUS, _status), timeout)
 
@@ -63,7 +63,7 @@ class AsyncAuth(Checked):
         """Add a user. A user without a password can only authenticate with a client certificate.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
         await self._caller.run(
@@ -74,7 +74,7 @@ class AsyncAuth(Checked):
         """Delete a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.USER_DELETE, no_result, name=name), timeout)
 
@@ -82,7 +82,7 @@ class AsyncAuth(Checked):
         """Change a user's password and invalidate their tokens.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.USER_CHANGE_PASSWORD, no_result, name=name, password=password), timeout)
 
@@ -90,7 +90,7 @@ class AsyncAuth(Checked):
         """Return the roles of a user.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(query(methods.USER_GET, _roles, name=name), timeout)
 
@@ -98,7 +98,7 @@ class AsyncAuth(Checked):
         """Return the names of all users.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
@@ -106,7 +106,7 @@ class AsyncAuth(Checked):
         """Grant a role to a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.USER_GRANT_ROLE, no_result, user=user, role=role), timeout)
 
@@ -114,7 +114,7 @@ class AsyncAuth(Checked):
         """Revoke a role from a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.USER_REVOKE_ROLE, no_result, name=user, role=role), timeout)
 
@@ -122,7 +122,7 @@ class AsyncAuth(Checked):
         """Add a role.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.ROLE_ADD, no_result, name=role), timeout)
 
@@ -130,7 +130,7 @@ class AsyncAuth(Checked):
         """Delete a role and revoke it from all users.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(change(methods.ROLE_DELETE, no_result, role=role), timeout)
 
@@ -138,7 +138,7 @@ class AsyncAuth(Checked):
         """Return the permissions of a role.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(query(methods.ROLE_GET, _permissions, role=role), timeout)
 
@@ -146,7 +146,7 @@ class AsyncAuth(Checked):
         """Return the names of all roles.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(query(methods.ROLE_LIST, _roles), timeout)
 
@@ -165,7 +165,7 @@ class AsyncAuth(Checked):
 
         Raises:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
@@ -185,7 +185,7 @@ class AsyncAuth(Checked):
 
         Raises:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         await self._caller.run(

@@ -247,7 +247,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
         return (await self.read(request, timeout=timeout)).first
@@ -272,7 +272,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         check_int(limit, "limit", minimum=0)
         check_int(revision, "revision", minimum=0)
@@ -285,7 +285,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.fetch(request, self._namespace), timeout)
 
@@ -306,7 +306,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             UsageError: If the page size is not positive, or the revision is negative.
             Compacted: If the revision was compacted before the last page was read.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         check_int(page, "page", minimum=1)
         check_int(revision, "revision", minimum=0)
@@ -341,7 +341,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If more than one of `lease`, `keep_lease` and `ttl` is given.
             OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
         if ttl is None:
@@ -365,7 +365,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.put(request, self._namespace), timeout)
 
@@ -383,7 +383,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
         return await self._caller.run(calls.delete(request, self._namespace), timeout)
@@ -398,7 +398,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         await self._caller.run(calls.compact(revision, physical=physical), timeout)
 
@@ -450,7 +450,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             UsageError: If `ttl` is invalid.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         backend = self._backend
         seconds = timeout_seconds(timeout, self._timeout)
@@ -523,7 +523,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             UsageError: If the name is empty, or `max_revisions` is not positive.
             PermissionDenied: If the user may read none of the keys.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
 
         Example:
             >>> import coord
@@ -557,7 +557,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If the name is empty, or the store has not reached `after`.
             PermissionDenied: If the user may read none of the keys.
             CallTimeout, Unavailable: If the server is unreachable at the start.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         from coord._client.history.follow import Follower
         from coord._client.history.scope import Scope
@@ -579,7 +579,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         may not read those keys.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         from coord.recipes._base.history.processes import parse_processes
 
@@ -594,7 +594,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Return the status of an endpoint, by default the one in use.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         chosen = self._caller.endpoint(endpoint)
         return await self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
@@ -605,7 +605,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         With `serializable`, one member responds by itself. That works without a quorum, but may be out of date.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.members(linearizable=not serializable), timeout)
 
@@ -614,7 +614,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Unavailable: If there is no leader, or no member advertises its address.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return (await self._caller.leader(timeout)).address
 
@@ -627,7 +627,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Provisional: this method and its result may change in a minor release.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         from coord._client.operations.inventory import async_read_inventory
 
@@ -648,7 +648,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             timeout: How long to wait for each server.
 
         Raises:
-            ClusterReset, ClosedError.
+            ClusterReset, ClosedError: If the cluster was replaced, or the client is closed.
         """
         from coord._client.operations.doctor import AsyncDoctor
 
@@ -684,7 +684,7 @@ class AsyncClientTxn(TxnBuilder, Checked):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
         return await self._caller.run(call, timeout)

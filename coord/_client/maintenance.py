@@ -51,7 +51,7 @@ class AsyncMaintenance(Checked):
         """Return the active alarms.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.alarms(), timeout)
 
@@ -59,7 +59,7 @@ class AsyncMaintenance(Checked):
         """Disarm all alarms and return them. Free some space first, otherwise NOSPACE is raised again.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         left = self._caller.shared_timeout(timeout)
         found = await self._caller.run(calls.alarms(), left())
@@ -74,7 +74,7 @@ class AsyncMaintenance(Checked):
         """Defragment one member's database to shrink its file. The member is unavailable while this runs.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         await self._caller.run(
             calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
@@ -87,7 +87,7 @@ class AsyncMaintenance(Checked):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
         return await self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
@@ -97,7 +97,7 @@ class AsyncMaintenance(Checked):
 
         Raises:
             RequestRefused: If the target is not a voting member of the cluster.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
         left = self._caller.shared_timeout(timeout)
         leader = await self._caller.leader(left())
@@ -115,7 +115,7 @@ class AsyncMaintenance(Checked):
         writes.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         call = calls.change(methods.MEMBER_ADD, attrgetter("member"), peerURLs=peer_urls, isLearner=learner)
         return convert.member(await self._caller.run(call, timeout))
@@ -124,7 +124,7 @@ class AsyncMaintenance(Checked):
         """Remove a member and return the remaining ones.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.change(methods.MEMBER_REMOVE, convert.members, ID=member_id), timeout)
 
@@ -134,7 +134,7 @@ class AsyncMaintenance(Checked):
         """Change the URLs at which the other members reach a member, and return all members.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         call = calls.change(methods.MEMBER_UPDATE, convert.members, ID=member_id, peerURLs=peer_urls)
         return await self._caller.run(call, timeout)
@@ -144,7 +144,7 @@ class AsyncMaintenance(Checked):
 
         Raises:
             RequestRefused: If the member is not a learner or has not caught up yet.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
@@ -164,7 +164,8 @@ class AsyncMaintenance(Checked):
 
         Raises:
             CallTimeout, Unavailable: If the member has no quorum, unless `stale` is set.
-            RequestRefused, ClosedError, OSError.
+            RequestRefused, ClosedError: If the request fails.
+            OSError: If the file cannot be written.
         """
         left = self._caller.shared_timeout(timeout)
         if not stale:

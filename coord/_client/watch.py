@@ -78,7 +78,7 @@ class AsyncWatch(Checked):
 
         Raises:
             Compacted: If `from_revision` has been compacted, with ``on_compacted="raise"``.
-            CallTimeout, RequestRefused, ClosedError.
+            CallTimeout, RequestRefused, ClosedError: If the request fails.
         """
         try:
             if self._watching is None or self._closed:

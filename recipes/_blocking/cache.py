@@ -92,7 +92,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, ClusterReset.
+            ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
         if self.revision < at_least:
             self.wait_for(at_least, timeout=timeout)
@@ -104,7 +104,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         Raises:
             WaitTimeout: If the revision was not reached in time.
             CallTimeout: If the server is unreachable.
-            ClosedError, RequestRefused, ClusterReset.
+            ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
         deadline = client_deadline(self._client, timeout)
         with self._followed().waking(Mailbox()) as changed:

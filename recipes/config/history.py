@@ -108,7 +108,7 @@ async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None
     """Read the history, oldest entry first. It ends with the current state, even if that was written directly.
 
     Raises:
-        CallTimeout, RequestRefused, ClusterReset, ClosedError.
+        CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
     """
     reads = (Get(keys.entry_key(0), keys.history_end), Get(keys.prefix, keys.end))
     found = await Retrier(backend, deadline).txn(Txn(then=reads))

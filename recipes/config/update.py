@@ -183,7 +183,7 @@ async def read_snapshot(keys: KeyRanges, retrier: Retrier) -> Snapshot:
     """Read the stored configuration.
 
     Raises:
-        CallTimeout, RequestRefused, ClusterReset, ClosedError.
+        CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
     """
     found = await retrier.txn(Txn(then=_read_operations(keys)))
     return _snapshot(keys, found.range(0), found.range(1))

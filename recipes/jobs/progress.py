@@ -332,7 +332,7 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
     """Start a part at the current revision, and delete a batch of expired parts.
 
     Raises:
-        CallTimeout, RequestRefused, ClusterReset, ClosedError.
+        CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
     """
     retrier = Retrier(client._backend, client_deadline(client, timeout))
     get_oldest = Get(*all_of(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
@@ -388,7 +388,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
                 background until it is closed.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         await self._finish(PartState.FINISHED, "", timeout)
 
@@ -474,7 +474,7 @@ class AsyncProgress(Checked):
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         part = new_part(self._keys.job, self._part, self._total)
         part = await run_async(prepare_part(self._client, part, time.time(), self._timeout))
@@ -508,7 +508,7 @@ class AsyncProgress(Checked):
         """Return the current progress of the job.
 
         Raises:
-            CallTimeout, RequestRefused, ClosedError.
+            CallTimeout, RequestRefused, ClosedError: If the request fails.
         """
         with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             await run_async(follower.next(client_deadline(self._client, timeout)))
@@ -523,7 +523,7 @@ class AsyncProgress(Checked):
 
         Raises:
             UsageError: If `parts` is invalid.
-            RequestRefused, ClosedError.
+            RequestRefused, ClosedError: If the request fails.
         """
         return self._statuses(check_int(parts, "parts", minimum=1))
 

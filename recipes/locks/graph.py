@@ -199,7 +199,7 @@ async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | No
     """Read all locks below `prefix` at one revision.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     name = to_bytes(prefix)
     ranges = [*unreserved_ranges(name), *(all_of(own_range(recipe, name)) for recipe in (RWLOCKS, SEMAPHORES))]
@@ -270,6 +270,6 @@ async def async_lock_graph(client: RecipeClient, prefix: str | bytes = "", *, ti
     Provisional: it may change in a minor release.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     return await run_async(read_graph(client._backend, prefix, call_deadline(client._backend, timeout)))

@@ -114,7 +114,7 @@ class AsyncRWLock(Checked):
         """Return all readers and writers in queue order.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return await self._read.contenders(timeout=timeout)
 

@@ -361,7 +361,7 @@ async def async_instances(
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     with closing(InstanceMirror(client._backend, service, layout=layout)) as follower:
         await run_async(follower.read(client_deadline(client, timeout)))

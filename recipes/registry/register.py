@@ -130,7 +130,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         Raises:
             UsageError: If a field is invalid.
             CallTimeout: If the change was not stored in time. The client keeps trying in the background.
-            RequestRefused, ClosedError.
+            RequestRefused, ClosedError: If the request fails.
         """
         fields = {"address": address, "metadata": metadata, "weight": weight, "zone": zone}
         given: dict[str, Any] = {name: value for name, value in fields.items() if value is not None}

@@ -8,9 +8,6 @@ import griffe
 EXAMPLE = re.compile(r"^Example:(?=\n +>>>)", re.M)
 """Griffe recognizes doctests only under the plural heading. Otherwise Markdown renders them as nested quotations."""
 
-EXCEPTIONS = re.compile(r"^(    [A-Z]\w+(?:, [A-Z]\w+)*)\.$", re.M)
-"""A line of exceptions that need no description. Griffe requires a colon after them."""
-
 ATTRIBUTES = re.compile(r"\n\nAttributes:((?:\n    .*)+)")
 ATTRIBUTE = re.compile(r"\n    (\w+): (.*(?:\n {8}.*)*)")
 
@@ -21,8 +18,7 @@ class Docstrings(griffe.Extension):
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
         """Rewrite the docstring of one object."""
         if obj.docstring:
-            text, heading, raises = obj.docstring.value.partition("\nRaises:\n")
-            obj.docstring.value = EXAMPLE.sub("Examples:", text + heading + EXCEPTIONS.sub(r"\1:", raises))
+            obj.docstring.value = EXAMPLE.sub("Examples:", obj.docstring.value)
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
         """Move each description from the Attributes section to the attribute's own entry, which would be empty."""

@@ -23,7 +23,7 @@ class Auth(Checked):
         """Enable authentication. The user ``root`` with the role ``root`` must exist.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.AUTH_ENABLE, no_result), timeout)
 
@@ -31,7 +31,7 @@ class Auth(Checked):
         """Disable authentication, giving every client full access.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.AUTH_DISABLE, no_result), timeout)
 
@@ -40,7 +40,7 @@ class Auth(Checked):
 
         Raises:
             Unsupported: If the server is older than etcd 3.5.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(query(methods.AUTH_STATUS, _status), timeout)
 
@@ -48,7 +48,7 @@ class Auth(Checked):
         """Add a user. A user without a password can only authenticate with a client certificate.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
         self._caller.run(change(methods.USER_ADD, no_result, name=name, password=password, options=options), timeout)
@@ -57,7 +57,7 @@ class Auth(Checked):
         """Delete a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.USER_DELETE, no_result, name=name), timeout)
 
@@ -65,7 +65,7 @@ class Auth(Checked):
         """Change a user's password and invalidate their tokens.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.USER_CHANGE_PASSWORD, no_result, name=name, password=password), timeout)
 
@@ -73,7 +73,7 @@ class Auth(Checked):
         """Return the roles of a user.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(query(methods.USER_GET, _roles, name=name), timeout)
 
@@ -81,7 +81,7 @@ class Auth(Checked):
         """Return the names of all users.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(query(methods.USER_LIST, lambda response: tuple(response.users)), timeout)
 
@@ -89,7 +89,7 @@ class Auth(Checked):
         """Grant a role to a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.USER_GRANT_ROLE, no_result, user=user, role=role), timeout)
 
@@ -97,7 +97,7 @@ class Auth(Checked):
         """Revoke a role from a user.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.USER_REVOKE_ROLE, no_result, name=user, role=role), timeout)
 
@@ -105,7 +105,7 @@ class Auth(Checked):
         """Add a role.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.ROLE_ADD, no_result, name=role), timeout)
 
@@ -113,7 +113,7 @@ class Auth(Checked):
         """Delete a role and revoke it from all users.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(change(methods.ROLE_DELETE, no_result, role=role), timeout)
 
@@ -121,7 +121,7 @@ class Auth(Checked):
         """Return the permissions of a role.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(query(methods.ROLE_GET, _permissions, role=role), timeout)
 
@@ -129,7 +129,7 @@ class Auth(Checked):
         """Return the names of all roles.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(query(methods.ROLE_LIST, _roles), timeout)
 
@@ -148,7 +148,7 @@ class Auth(Checked):
 
         Raises:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         permission = auth_pb2.Permission(permType=access.name, key=start, range_end=end)
@@ -168,7 +168,7 @@ class Auth(Checked):
 
         Raises:
             UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
         self._caller.run(

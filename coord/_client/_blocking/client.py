@@ -170,7 +170,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.get(key, revision=revision, serializable=serializable)
         return (self.read(request, timeout=timeout)).first
@@ -195,7 +195,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         check_int(limit, "limit", minimum=0)
         check_int(revision, "revision", minimum=0)
@@ -208,7 +208,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return self._caller.run(calls.fetch(request, self._namespace), timeout)
 
@@ -229,7 +229,7 @@ class Client(ClientBase, Recipes):
         Raises:
             UsageError: If the page size is not positive, or the revision is negative.
             Compacted: If the revision was compacted before the last page was read.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         check_int(page, "page", minimum=1)
         check_int(revision, "revision", minimum=0)
@@ -264,7 +264,7 @@ class Client(ClientBase, Recipes):
             UsageError: If more than one of `lease`, `keep_lease` and `ttl` is given.
             OutcomeUnknown: If the request was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
         if ttl is None:
@@ -288,7 +288,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return self._caller.run(calls.put(request, self._namespace), timeout)
 
@@ -306,7 +306,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
         return self._caller.run(calls.delete(request, self._namespace), timeout)
@@ -321,7 +321,7 @@ class Client(ClientBase, Recipes):
         Raises:
             Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         self._caller.run(calls.compact(revision, physical=physical), timeout)
 
@@ -373,7 +373,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             UsageError: If `ttl` is invalid.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         backend = self._backend
         seconds = timeout_seconds(timeout, self._timeout)
@@ -446,7 +446,7 @@ class Client(ClientBase, Recipes):
         Raises:
             UsageError: If the name is empty, or `max_revisions` is not positive.
             PermissionDenied: If the user may read none of the keys.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
 
         Example:
             >>> import coord
@@ -480,7 +480,7 @@ class Client(ClientBase, Recipes):
             UsageError: If the name is empty, or the store has not reached `after`.
             PermissionDenied: If the user may read none of the keys.
             CallTimeout, Unavailable: If the server is unreachable at the start.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         from coord._client.history.follow import Follower
         from coord._client.history.scope import Scope
@@ -502,7 +502,7 @@ class Client(ClientBase, Recipes):
         may not read those keys.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         from coord.recipes._base.history.processes import parse_processes
 
@@ -517,7 +517,7 @@ class Client(ClientBase, Recipes):
         """Return the status of an endpoint, by default the one in use.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         chosen = self._caller.endpoint(endpoint)
         return self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
@@ -528,7 +528,7 @@ class Client(ClientBase, Recipes):
         With `serializable`, one member responds by itself. That works without a quorum, but may be out of date.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.members(linearizable=not serializable), timeout)
 
@@ -537,7 +537,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Unavailable: If there is no leader, or no member advertises its address.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return (self._caller.leader(timeout)).address
 
@@ -550,7 +550,7 @@ class Client(ClientBase, Recipes):
         Provisional: this method and its result may change in a minor release.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         from coord._client._blocking.operations.inventory import read_inventory
 
@@ -571,7 +571,7 @@ class Client(ClientBase, Recipes):
             timeout: How long to wait for each server.
 
         Raises:
-            ClusterReset, ClosedError.
+            ClusterReset, ClosedError: If the cluster was replaced, or the client is closed.
         """
         from coord._client._blocking.operations.doctor import Doctor
 
@@ -605,7 +605,7 @@ class ClientTxn(TxnBuilder, Checked):
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         call: calls.Call[TxnResult] = calls.txn(self.op, self._caller.namespace)
         return self._caller.run(call, timeout)

@@ -28,7 +28,7 @@ class Maintenance(Checked):
         """Return the active alarms.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.alarms(), timeout)
 
@@ -36,7 +36,7 @@ class Maintenance(Checked):
         """Disarm all alarms and return them. Free some space first, otherwise NOSPACE is raised again.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         left = self._caller.shared_timeout(timeout)
         found = self._caller.run(calls.alarms(), left())
@@ -51,7 +51,7 @@ class Maintenance(Checked):
         """Defragment one member's database to shrink its file. The member is unavailable while this runs.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         self._caller.run(
             calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
@@ -62,7 +62,7 @@ class Maintenance(Checked):
 
         Raises:
             Compacted: If `revision` has been compacted.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
         return self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
@@ -72,7 +72,7 @@ class Maintenance(Checked):
 
         Raises:
             RequestRefused: If the target is not a voting member of the cluster.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
         left = self._caller.shared_timeout(timeout)
         leader = self._caller.leader(left())
@@ -90,7 +90,7 @@ class Maintenance(Checked):
         writes.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         call = calls.change(methods.MEMBER_ADD, attrgetter("member"), peerURLs=peer_urls, isLearner=learner)
         return convert.member(self._caller.run(call, timeout))
@@ -99,7 +99,7 @@ class Maintenance(Checked):
         """Remove a member and return the remaining ones.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.change(methods.MEMBER_REMOVE, convert.members, ID=member_id), timeout)
 
@@ -109,7 +109,7 @@ class Maintenance(Checked):
         """Change the URLs at which the other members reach a member, and return all members.
 
         Raises:
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
+            OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         call = calls.change(methods.MEMBER_UPDATE, convert.members, ID=member_id, peerURLs=peer_urls)
         return self._caller.run(call, timeout)
@@ -119,7 +119,7 @@ class Maintenance(Checked):
 
         Raises:
             RequestRefused: If the member is not a learner or has not caught up yet.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
         return self._caller.run(calls.change(methods.MEMBER_PROMOTE, convert.members, ID=member_id), timeout)
 
@@ -139,7 +139,8 @@ class Maintenance(Checked):
 
         Raises:
             CallTimeout, Unavailable: If the member has no quorum, unless `stale` is set.
-            RequestRefused, ClosedError, OSError.
+            RequestRefused, ClosedError: If the request fails.
+            OSError: If the file cannot be written.
         """
         left = self._caller.shared_timeout(timeout)
         if not stale:

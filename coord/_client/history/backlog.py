@@ -63,7 +63,7 @@ class AsyncBacklog:
 
         Raises:
             Compacted: If the revisions were compacted in the meantime.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         if self._after >= self._until:
             return []

@@ -29,7 +29,7 @@ class AsyncLeases(Checked):
         Raises:
             RequestRefused: If a lease with this `id` already exists.
             OutcomeUnknown: If an `id` was given and no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
 
@@ -39,7 +39,7 @@ class AsyncLeases(Checked):
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
             OutcomeUnknown: If no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         if not record:
             await self._caller.run(calls.revoke(lease), timeout)
@@ -59,7 +59,7 @@ class AsyncLeases(Checked):
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.keep_alive(lease), timeout)
 
@@ -67,7 +67,7 @@ class AsyncLeases(Checked):
         """Return the remaining TTL of a lease. If the lease does not exist, the result has ``exists == False``.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         call = calls.time_to_live(lease, keys=keys, namespace=self._caller.namespace)
         return await self._caller.run(call, timeout)
@@ -76,6 +76,6 @@ class AsyncLeases(Checked):
         """Return the IDs of all leases in the cluster.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return await self._caller.run(calls.leases(), timeout)

@@ -320,7 +320,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             UsageError: If a field does not exist, or its value would not survive a round trip through the store.
             CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         return self._apply(self._update_transform(changes), timeout)
 
@@ -328,7 +328,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         """Read the raw value of every stored field, even if it is invalid. The configuration need not be open.
 
         Raises:
-            CallTimeout, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         found = run_blocking(read_snapshot(self._keys, self._retrier(timeout)))
         return StoredConfig(found.revision, found.texts)
@@ -349,7 +349,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             ConfigInvalid: If the result does not match the model. Nothing was written.
             UsageError: If a path or a value is invalid.
-            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         return self._write_texts(lambda stored: apply_texts(stored, texts), if_revision, timeout)
 
@@ -365,7 +365,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             ConfigInvalid: If a value is refused. The message names the processes.
-            CallTimeout, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         retrier = self._retrier(timeout)
         try:
@@ -382,7 +382,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         A report lags by up to three seconds. A process that was killed is listed for up to 18 seconds.
 
         Raises:
-            CallTimeout, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         retrier = self._retrier(timeout)
         found = run_blocking(read_snapshot(self._keys, retrier))
@@ -400,7 +400,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             RevisionNotFound: If the revision is not in the history.
             ConfigInvalid: If the old state no longer matches the model. Nothing was written.
-            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(self.history(timeout=timeout), revision).texts
@@ -420,7 +420,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         """Return past states with their authors, oldest first, including edits made outside coord.
 
         Raises:
-            CallTimeout, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         return run_blocking(read_history(self._client._backend, self._keys, client_deadline(self._client, timeout)))
 
@@ -431,7 +431,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Raises:
             RevisionNotFound: If either revision is not in the history.
-            CallTimeout, RequestRefused, ClusterReset, ClosedError.
+            CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         history = self.history(timeout=timeout)
         old = find_entry(history, before).texts

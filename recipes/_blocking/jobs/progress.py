@@ -79,7 +79,7 @@ class Reporter(EphemeralBase[ProgressPart]):
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
                 background until it is closed.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         self._finish(PartState.FINISHED, "", timeout)
 
@@ -165,7 +165,7 @@ class Progress(Checked):
 
         Raises:
             CallTimeout: If the part was not stored in time. The part has not started.
-            RequestRefused, ClusterReset, ClosedError.
+            RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         part = new_part(self._keys.job, self._part, self._total)
         part = run_blocking(prepare_part(self._client, part, time.time(), self._timeout))
@@ -199,7 +199,7 @@ class Progress(Checked):
         """Return the current progress of the job.
 
         Raises:
-            CallTimeout, RequestRefused, ClosedError.
+            CallTimeout, RequestRefused, ClosedError: If the request fails.
         """
         with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             run_blocking(follower.next(client_deadline(self._client, timeout)))
@@ -214,7 +214,7 @@ class Progress(Checked):
 
         Raises:
             UsageError: If `parts` is invalid.
-            RequestRefused, ClosedError.
+            RequestRefused, ClosedError: If the request fails.
         """
         return self._statuses(check_int(parts, "parts", minimum=1))
 

@@ -18,6 +18,6 @@ def lock_graph(client: RecipeClient, prefix: str | bytes = "", *, timeout: Timeo
     Provisional: it may change in a minor release.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     return run_blocking(read_graph(client._backend, prefix, call_deadline(client._backend, timeout)))

@@ -105,7 +105,7 @@ class RWLock(Checked):
         """Return all readers and writers in queue order.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return self._read.contenders(timeout=timeout)
 

@@ -198,7 +198,7 @@ def instances(
         timeout: How long to wait for the server.
 
     Raises:
-        CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError.
+        RequestError, ClusterReset, ClosedError: If the request fails.
     """
     with closing(InstanceMirror(client._backend, service, layout=layout)) as follower:
         run_blocking(follower.read(client_deadline(client, timeout)))

@@ -30,7 +30,7 @@ class Leases(Checked):
         Raises:
             RequestRefused: If a lease with this `id` already exists.
             OutcomeUnknown: If an `id` was given and no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
 
@@ -40,7 +40,7 @@ class Leases(Checked):
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
             OutcomeUnknown: If no response arrived.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         if not record:
             self._caller.run(calls.revoke(lease), timeout)
@@ -60,7 +60,7 @@ class Leases(Checked):
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.keep_alive(lease), timeout)
 
@@ -68,7 +68,7 @@ class Leases(Checked):
         """Return the remaining TTL of a lease. If the lease does not exist, the result has ``exists == False``.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         call = calls.time_to_live(lease, keys=keys, namespace=self._caller.namespace)
         return self._caller.run(call, timeout)
@@ -77,6 +77,6 @@ class Leases(Checked):
         """Return the IDs of all leases in the cluster.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            RequestError, ClosedError: If the request fails.
         """
         return self._caller.run(calls.leases(), timeout)
