@@ -137,7 +137,7 @@ class _Tasks(Generic[T]):
         """
         if self._closed:
             raise ClosedError("the client was closed")
-        for each in tuple(self._handles):
+        for each in list(self._handles):
             if not each.running:
                 self._handles.pop(each, None)
         handle = self._new_task(self._backend, function, name)
@@ -223,7 +223,7 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
     def close(self) -> None:
         """Stop all tasks and wait a bounded time. The backend stays open so that they can clean up."""
         self._closed = True
-        handles = tuple(self._handles)
+        handles = list(self._handles)
         for handle in handles:
             handle.end()
         deadline = time.monotonic() + STOP_SECONDS
@@ -235,7 +235,7 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
 
     def _end_work(self) -> list[BackgroundTask]:
         """Stop the tasks that outlast `close`, and return them."""
-        handles = [each for each in tuple(self._handles) if each.outlasts_close]
+        handles = [each for each in list(self._handles) if each.outlasts_close]
         for handle in handles:
             handle.end()
         return handles
