@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import threading
 import time
 from collections import Counter, deque
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from coord._core import fork
@@ -69,10 +71,12 @@ class LogQueue:
         self._burst_end = -math.inf
 
     def _start(self) -> None:
-        try:
-            threading.Thread(target=self._run, name="coord-log", daemon=True).start()
-        except RuntimeError:  # the interpreter is exiting, or the process has too many threads
-            self._run()
+        if not sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+            with suppress(RuntimeError):  # the interpreter is exiting, or the process has too many threads
+                threading.Thread(target=self._run, name="coord-log", daemon=True).start()
+                return
+        self._burst_end = -math.inf  # the caller must not wait for the end of a burst
+        self._run()
 
     def _run(self) -> None:
         # A message that is added just before the release starts no thread, so check again after it.

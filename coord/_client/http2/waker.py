@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from contextlib import suppress
 
 from coord._core import fork
@@ -27,7 +29,9 @@ class Waker:
             with suppress(OSError):  # after a fork without hooks, a daemon may have closed it
                 self._events.pop().close()
 
-    __del__ = after_fork
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # by then, the globals of any module may be None
+            self.after_fork()
 
     def fileno(self) -> int:
         """The descriptor, to be polled for input."""

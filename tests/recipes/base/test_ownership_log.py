@@ -194,3 +194,16 @@ def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeyp
     gc.collect()
     client.keep()
     assert election.candidates() == []
+
+
+def test_without_a_log_thread_the_keeper_does_not_wait_for_the_end_of_a_burst(
+    client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    guards = [coord.Lock(client, f"x{number}").acquire() for number in range(BURST_LIMIT + 1)]
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        inject(client, "outage")
+    assert sum(each.startswith("lock ") for each in logged(caplog)) == len(guards)
