@@ -370,7 +370,7 @@ class LockTimeout(WaitTimeout):
 
     Attributes:
         name: Name of the lock, election or job.
-        holder: The lock's holder at the time, such as "MainThread 4711 on host7", or empty if unknown.
+        holder: The lock's holder at the time, such as "MainThread on web1 (pid 71)", or empty if unknown.
         host: Host of the holder.
         pid: Process ID of the holder.
         since: When the holder requested the lock, as a Unix timestamp from its host's clock.

@@ -52,7 +52,7 @@ def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     if takes is not None:
         check_arguments(function, takes)
     # `inspect` overlooks the marker that `unittest.mock` and asgiref set.
-    marked = any("_is_coroutine" in getattr(each, "__dict__", ()) for each in candidates)
+    marked = any(getattr(each, "__dict__", {}).get("_is_coroutine") for each in candidates)
     return marked or any(inspect.iscoroutinefunction(each) for each in candidates)
 
 

@@ -305,3 +305,15 @@ def test_a_name_that_is_not_a_string_is_refused(recipe: str) -> None:
 def test_a_handler_whose_worker_is_never_started_causes_a_warning() -> None:
     with coord.connect("memory://") as client, pytest.warns(RuntimeWarning, match="never started"):
         client.queue("mail").consume(print)
+
+
+def test_a_decorator_may_record_that_its_function_is_not_a_coroutine_function() -> None:
+    class Traced:
+        def __init__(self) -> None:
+            self._is_coroutine = False
+
+        def __call__(self, txn: object) -> int:
+            return 7
+
+    with coord.connect("memory://") as client:
+        assert client.stm(Traced()) == 7
