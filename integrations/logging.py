@@ -27,7 +27,7 @@ _acquired: Final[ContextVar[tuple[_Ownership, ...]]] = ContextVar("coord_acquire
 
 def held() -> dict[str, int]:
     """Return the fencing tokens of the locks that the calling thread or task holds, by name."""
-    return {name: fence for _, kind, name, fence in _acquired.get() if (fork.generation(), kind, name, fence) in _held}
+    return {name: fence for generation, _, name, fence in _not_ended() if generation == fork.generation()}
 
 
 class HeldFilter(logging.Filter):
@@ -46,11 +46,17 @@ def add_held(logger: object, method_name: str, event_dict: MutableMapping[str, A
     return event_dict
 
 
+def _not_ended() -> list[_Ownership]:
+    acquired = _acquired.get()
+    current = set(_held if acquired else ())  # a process may hold thousands of shards
+    return [each for each in acquired if each in current]
+
+
 def _follow(event: AnyEvent) -> None:
     if isinstance(event, Acquired):
         ownership = (fork.generation(), event.kind, event.name, event.fence)
         _held.append(ownership)
-        _acquired.set((*(each for each in _acquired.get() if each in _held), ownership))
+        _acquired.set((*_not_ended(), ownership))
     elif isinstance(event, Released | Lost):
         with suppress(ValueError):  # acquired by the parent process
             _held.remove((fork.generation(), event.kind, event.name, event.fence))

@@ -7,6 +7,7 @@ import pytest
 import structlog
 
 import coord
+from coord._core.events import emit_acquired
 from coord.integrations.logging import HeldFilter, add_held, held
 from tests.support.waiting import in_thread, until
 
@@ -77,3 +78,20 @@ def test_tasks_have_their_own_locks_and_those_of_their_parents():
             await task
 
     asyncio.run(main())
+
+
+def test_many_locks_are_not_compared_with_each_other():
+    comparisons = []
+
+    class Name(str):
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            comparisons.append(other)
+            return super().__eq__(other)
+
+    ends = [emit_acquired("shard", Name(number), number, 0.0) for number in range(50)]
+    assert len(held()) == 50
+    for end in ends:
+        end(coord.events.Released, "released")
+    assert len(comparisons) <= 50
