@@ -153,7 +153,7 @@ class _Gate:
 
     def _memory_stores(self) -> dict[str, MemoryJobStore]:
         """The job stores that are not shared with other processes."""
-        stores = self._scheduler._jobstores.copy()  # APScheduler has no public list of them
+        stores = dict(self._scheduler._jobstores)  # APScheduler has no public list of them
         return {alias: store for alias, store in stores.items() if isinstance(store, MemoryJobStore)}
 
     def _record_due_jobs(self, get_due_jobs: Callable[[datetime], list[Job]], now: datetime) -> list[Job]:

@@ -119,7 +119,7 @@ Listener = Callable[[AnyEvent], object]
 listeners: Final[list[Listener]] = []
 """All listeners. Emitters check this before building an event."""
 
-_postponed: Final[deque[tuple[AnyEvent, tuple[Listener, ...]]]] = deque()
+_postponed: Final[deque[tuple[AnyEvent, list[Listener]]]] = deque()
 
 
 def add_listener(function: Listener) -> Callable[[], None]:
@@ -150,10 +150,10 @@ def emit(event: AnyEvent) -> None:
     with suppress(IndexError):  # another thread may take the last one
         while _postponed:
             _call(*_postponed.popleft())
-    _call(event, tuple(listeners))
+    _call(event, list(listeners))
 
 
-def _call(event: AnyEvent, chosen: tuple[Listener, ...]) -> None:
+def _call(event: AnyEvent, chosen: list[Listener]) -> None:
     for listener in chosen:
         try:
             if listener in listeners:
@@ -172,7 +172,7 @@ def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
 
     The returned function takes the event's class and last field, and notifies the same listeners.
     """
-    told, began, untold = tuple(listeners), now(), [True]
+    told, began, untold = list(listeners), now(), [True]
     _call(Acquired(kind, name, fence, waited), told)
 
     def emit_end(event: type[Released] | type[Lost], how: str) -> None:

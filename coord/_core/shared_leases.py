@@ -33,7 +33,7 @@ class _Lease:
 
     def wake_one(self) -> None:
         """Let one waiter repeat a failed request. In an outage, waking all of them would take quadratic time."""
-        if waiters := self.waiters.copy():
+        if waiters := dict(self.waiters):
             _, wake_newest = waiters.popitem()
             wake_newest()
 
@@ -62,7 +62,7 @@ async def shared_lease(backend: Backend, keys: tuple[bytes, ...], ttl: float, de
         elif lease is not None and now < (until := min(lease.requested_at + GRANT_WAIT_SECONDS, deadline or math.inf)):
             await _wait_for_grant(backend, lease, expiry, until)
             continue
-        for past in [each for each in leases.copy() if each < now]:
+        for past in [each for each in list(leases) if each < now]:
             leases.pop(past, None)
         lease = leases[expiry] = _Lease(now, lease.waiters if lease else Listeners(), keys=set(map(hash, keys)))
         try:

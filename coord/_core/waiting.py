@@ -137,7 +137,7 @@ class Listeners(dict[object, Post]):
 
     def notify(self) -> None:
         """Call all callbacks."""
-        for callback in self.copy().values():
+        for callback in list(self.values()):
             callback()
 
 

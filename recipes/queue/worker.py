@@ -199,7 +199,7 @@ class AsyncWorker(_WorkerBase):
         finally:
             try:
                 await handle.stop()
-                for other, loop in _terminated.copy().items():
+                for other, loop in dict(_terminated).items():
                     if loop is _workers[handle]:
                         await other.stop()
             finally:

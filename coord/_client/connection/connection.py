@@ -107,7 +107,7 @@ class _Owner(ABC):
         with fork.reset_lock:
             if self.core.generation == fork.generation():
                 return  # another thread got there first
-            for pool in tuple(self._pools.values()):
+            for pool in list(self._pools.values()):
                 pool.close()
             self._reset()
             self.core.reset()  # set last: this publishes the state to other threads
@@ -236,9 +236,9 @@ class AsyncConnection(_AsyncOwner):
         if self._pools and not self._owner_ended:
             self._check_owner()
         self.core.closed = True
-        for pause in tuple(self._pauses):
+        for pause in list(self._pauses):
             pause.post()
-        for pool in tuple(self._pools.values()):
+        for pool in list(self._pools.values()):
             pool.close()
 
     async def _attempt(self, attempts: Attempts) -> Any:

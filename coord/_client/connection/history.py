@@ -119,6 +119,6 @@ class History:
         if successor is not new:
             return False
         self.lost_at = clock.now()
-        for listener in self._listeners.copy().values():
+        for listener in list(self._listeners.values()):
             listener(lost)
         return True

@@ -402,7 +402,7 @@ class Declaration:
         return True
 
     def _notify(self) -> None:
-        self._context.callbacks.extend(self._listeners.copy().values())
+        self._context.callbacks.extend(self._listeners.values())
 
 
 def _wake(context: KeeperContext, _reference: object) -> None:

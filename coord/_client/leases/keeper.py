@@ -184,7 +184,7 @@ class Keeper:
     @property
     def tickets(self) -> list[Ticket]:
         """Return a copy of the ledger's tickets, oldest first."""
-        return list(self.ledger.tickets.copy().values())
+        return list(self.ledger.tickets.values())
 
     @property
     def declarations(self) -> list[Declaration]:

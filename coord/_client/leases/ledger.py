@@ -217,11 +217,11 @@ class Ledger:
 
     def sessions(self) -> set[LeaseSession]:
         """Return the sessions that have tickets."""
-        return {ticket.session for ticket in self.tickets.copy().values()}
+        return {ticket.session for ticket in list(self.tickets.values())}
 
     def remove_session(self, session: LeaseSession) -> None:
         """Drop the tickets of a session whose lease is gone, along with its keys."""
-        for ticket in [*self.tickets.copy().values(), *self._deleting.copy().values()]:
+        for ticket in [*self.tickets.values(), *self._deleting.values()]:
             if ticket.session is session:
                 self._remove(ticket)
         lease = b"/%x-" % session.lease
@@ -234,8 +234,8 @@ class Ledger:
         """When `poll` next has work to do, or infinity."""
         if self._collected:
             return -math.inf
-        due = min((ticket.delete_at for ticket in self._deleting.copy().values()), default=math.inf)
-        return min([due, *(ticket.expires_at for ticket in self._limited.copy())])
+        due = min((ticket.delete_at for ticket in list(self._deleting.values())), default=math.inf)
+        return min([due, *(ticket.expires_at for ticket in list(self._limited))])
 
     def poll(self, now: float, requests: list[Request]) -> None:
         """Release expired tickets and those of collected holders, and issue the deletions that are due."""
@@ -243,12 +243,12 @@ class Ledger:
             ticket = self._collected.popleft()
             if ticket.owner is TicketOwner.HOLDER:
                 self.release(ticket, now)
-        for ticket in [each for each in self._limited.copy() if each.expires_at <= now]:
+        for ticket in [each for each in list(self._limited) if each.expires_at <= now]:
             self._limited.pop(ticket, None)
             if (on_expiry := ticket.on_expiry) is not None:
                 self._context.callbacks.append(on_expiry)
             self.release(ticket, now)
-        due = [each for each in self._deleting.copy().values() if each.delete_at <= now]
+        due = [each for each in list(self._deleting.values()) if each.delete_at <= now]
         for ticket in due:
             ticket.delete_at = now + DELETE_INTERVAL
             ticket.several_deletions = True

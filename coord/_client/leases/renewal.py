@@ -313,7 +313,7 @@ class LeaseSession:
         self.proven_until = self._unsure_from = -math.inf
         self._next_request = now
         self._backoff.reset()
-        callbacks.extend(filter(None, [self._listeners.pop(token, None) for token in self._listeners.copy()]))
+        callbacks.extend(filter(None, [self._listeners.pop(token, None) for token in list(self._listeners)]))
         self._notify_waiters(ClosedError("the client was closed") if cause == "closed" else self.loss())
         self._context.wake()
 

@@ -39,7 +39,7 @@ class Guards(dict[T, object]):
 
     def take(self, caller: object, otherwise: Callable[[object], bool] | None = None, oldest: bool = False) -> T | None:
         """Remove and return the caller's newest guard, or else the newest (or `oldest`) that `otherwise` accepts."""
-        entries = self.copy().items()
+        entries = dict(self).items()
         for guard, acquirer in reversed(entries):
             if acquirer == caller and self.pop(guard, False) is not False:
                 return guard
@@ -131,7 +131,7 @@ class AsyncGuarded(AsyncContended[A], ABC):
     def _acquired_after(self, guard: A) -> A | None:
         """Return the caller's newest guard that is newer than `guard` and does not belong to another block."""
         owner = self._caller()
-        for other, acquirer in reversed(self._held.copy().items()):
+        for other, acquirer in reversed(dict(self._held).items()):
             if acquirer == owner and other._serial > guard._serial and other not in self._entered:
                 return other
         return None

@@ -240,7 +240,7 @@ class GuardBase(Checked):
         return self._interrupted or self.state in ENDED
 
     def _wake_waiters(self) -> None:
-        for is_set, wake in tuple(self._waiters):
+        for is_set, wake in list(self._waiters):
             if is_set():
                 wake()
 
@@ -378,7 +378,7 @@ def _dropped(
 
 def live_guards(scopes: Collection[bytes]) -> list[GuardBase]:
     """Return the guards through which this process holds any of these locks."""
-    guards = (reference() for reference in _live.copy().values())
+    guards = (reference() for reference in list(_live.values()))
     wanted = set(scopes)
     return [each for each in guards if each and not wanted.isdisjoint(each._terms.scopes) and each.state not in ENDED]
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+from typing import Any
+
 import pytest
 
 from coord._client.leases.ledger import BATCH_LIMIT, Ticket, TicketOwner
@@ -117,8 +120,8 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
     ledger.release(ticket, driver.clock.now())
 
     class Interleaved(dict[bytes, Ticket]):
-        def copy(self) -> dict[bytes, Ticket]:
-            copied = dict(self)
+        def values(self) -> Any:
+            copied = list(super().values())
             ledger.deleted(ticket, driver.clock.now())
             return copied
 
@@ -327,3 +330,24 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + 3, lambda: None)
     assert driver.wakes > woken
     assert driver.keeper.next_wake() == driver.clock.now() + 3
+
+
+def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> None:
+    driver, thresholds = ManualDriver(), gc.get_threshold()
+    ledger, kept = driver.keeper.ledger, []
+    tickets = [created_ticket(driver, b"%d" % number) for number in range(60)]
+
+    def remove_one(phase: str, _: object) -> None:
+        if phase == "start" and len(ledger.tickets) > 1:
+            del ledger.tickets[next(iter(ledger.tickets))]
+
+    for allocations in range(4):
+        gc.collect(0)
+        kept.append([{"key": each} for each in range(100)])  # a recycled dict is allocated without a collection
+        gc.callbacks.append(remove_one)
+        try:
+            gc.set_threshold(gc.get_count()[0] + allocations)
+            assert tickets[-1].session in ledger.sessions()
+        finally:
+            gc.set_threshold(*thresholds)
+            gc.callbacks.remove(remove_one)

@@ -160,9 +160,9 @@ class Connection(_Owner):
         if self._pools and not self._owner_ended:
             self._check_owner()
         self.core.closed = True
-        for pause in tuple(self._pauses):
+        for pause in list(self._pauses):
             pause.post()
-        for pool in tuple(self._pools.values()):
+        for pool in list(self._pools.values()):
             pool.close()
 
     def _attempt(self, attempts: Attempts) -> Any:

@@ -107,7 +107,7 @@ class Guarded(Contended[A], ABC):
     def _acquired_after(self, guard: A) -> A | None:
         """Return the caller's newest guard that is newer than `guard` and does not belong to another block."""
         owner = self._caller()
-        for other, acquirer in reversed(self._held.copy().items()):
+        for other, acquirer in reversed(dict(self._held).items()):
             if acquirer == owner and other._serial > guard._serial and other not in self._entered:
                 return other
         return None
