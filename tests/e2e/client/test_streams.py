@@ -267,7 +267,7 @@ def test_a_server_whose_name_moves_is_found_by_calls_watches_and_renewals(monkey
             proxy.start()
             stack.callback(proxy.stop)
         client = stack.enter_context(Client(f"http://etcd.test:{backend.number}"))
-        session = client.session(3)
+        session = client.session(12)  # outlasts a brief stall of the server, but not half a minute
         watch = stack.enter_context(client.watch("k"))
         assert not new.reply_bytes
         place[0] = "127.0.0.3"
