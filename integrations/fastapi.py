@@ -180,7 +180,7 @@ class Coord:
         A function without ``async`` runs in a thread. If it returns an awaitable, that is awaited on the event loop.
 
         Args:
-            every: The period, like ``"5m"``, or a cron expression.
+            every: The period, in seconds or like ``"5m"``, or a cron expression.
             name: Name of the job. Defaults to the service and function names, such as "orders.clean_up".
             options: Further arguments of `coord.every`: timezone, offset, grace, keep, ttl and guard.
 

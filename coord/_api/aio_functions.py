@@ -78,17 +78,21 @@ def lock(
 
     Args:
         name: The name of the lock.
-        ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
-            the lock can be held; see `max_hold`.
-        timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
+        ttl: How many seconds the lock outlives a holder that has crashed or lost its connection. It does not limit how
+            long the lock can be held; see `max_hold`.
+        timeout: Seconds to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
         on_lost: Called with the guard if the lock is lost. It runs on the event loop in asyncio, or in a new thread in
             blocking code.
-        max_hold: If given, the lock is lost this long after it was acquired, unless ``held.extend()`` restarts the
-            timer. An asyncio block is then cancelled, but blocking code keeps running without the lock.
+        max_hold: If given, the lock is lost this many seconds after it was acquired, unless ``held.extend()`` restarts
+            the timer. An asyncio block is then cancelled, but blocking code keeps running without the lock.
         label: A short text, such as a task ID, that ``coord locks`` and the console show.
 
     Raises:
         UsageError: If an argument is invalid.
+        LockTimeout: On entering the block, if the lock is not acquired within `timeout`.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
+        LockLost: On leaving the block, if the lock was lost.
 
     Example:
         >>> import coord
@@ -123,14 +127,15 @@ def rlock(
     Args:
         name: The name of the lock.
         owner: An owner name that threads and tasks can share. The default is the calling thread or task.
-        ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
-        timeout: As for `lock`.
+        ttl: In seconds, as for `lock`. Nested acquisitions keep the TTL of the first one.
+        timeout: In seconds, as for `lock`.
         on_lost: Called with each guard if ownership is lost.
-        max_hold: As for `lock`. Nested acquisitions share one timer, and do not restart it.
+        max_hold: In seconds, as for `lock`. Nested acquisitions share one timer, and do not restart it.
         label: As for `lock`.
 
     Raises:
         UsageError: If the name or the owner is empty, or a duration is invalid.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord
@@ -163,14 +168,15 @@ def rwlock(
 
     Args:
         name: The name of the lock.
-        ttl: As for `lock`.
-        timeout: As for `lock`.
+        ttl: In seconds, as for `lock`.
+        timeout: In seconds, as for `lock`.
         on_lost: Called with the guard if ownership is lost.
-        max_hold: As for `lock`.
+        max_hold: In seconds, as for `lock`.
         label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord
@@ -208,14 +214,15 @@ def semaphore(
         name: The name of the semaphore.
         value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
         weight: How many permits each acquisition takes.
-        ttl: How long a permit outlives a holder that has crashed or lost its connection.
-        timeout: As for `lock`.
+        ttl: How many seconds a permit outlives a holder that has crashed or lost its connection.
+        timeout: In seconds, as for `lock`.
         on_lost: Called with the guard if a permit is lost.
-        max_hold: As for `lock`.
+        max_hold: In seconds, as for `lock`.
         label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty, `value` or a duration is invalid, or `weight` exceeds `value`.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord
@@ -258,14 +265,15 @@ def locks(
         names: The names of ordinary locks; see `lock`. There may be up to 100 names in total.
         read: The names of read/write locks to acquire for reading; see `rwlock`.
         write: The names of read/write locks to acquire for writing, even if they are also in `read`.
-        ttl: As for `lock`.
-        timeout: As for `lock`. It applies to all locks combined.
+        ttl: In seconds, as for `lock`.
+        timeout: In seconds, as for `lock`. It applies to all locks combined.
         on_lost: As for `lock`.
-        max_hold: As for `lock`. It applies to all locks, from when the last one was acquired.
+        max_hold: In seconds, as for `lock`. It applies to all locks, from when the last one was acquired.
         label: As for `lock`.
 
     Raises:
         UsageError: If an argument is invalid.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord
@@ -300,22 +308,25 @@ def adopt(
 ) -> AsyncAdoption:
     """Takes over a lock that its holder has detached: ``async with client.adopt(token) as held: ...``.
 
-    Exactly one adoption of a token succeeds. It does not wait for other clients. Entering the block raises `LockLost`
-    if the token has expired or has already been used. If the server is unreachable, it raises `CallTimeout` and the
-    token stays valid, or `OutcomeUnknown`, after which the lock ends by itself.
+    Exactly one adoption of a token succeeds. It does not wait for other clients.
 
     Provisional: it may change in a minor release.
 
     Args:
         token: The result of ``held.detach()``. The client must have the same namespace as the one that detached it.
-        ttl: As for `lock`.
-        timeout: The timeout of the requests. The default is the client's timeout.
+        ttl: In seconds, as for `lock`.
+        timeout: The timeout of the requests, in seconds. The default is the client's timeout.
         on_lost: As for `lock`.
-        max_hold: As for `lock`. The limit of the previous holder does not carry over.
+        max_hold: In seconds, as for `lock`. The limit of the previous holder does not carry over.
         label: As for `lock`. The default is the label of the previous holder.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server is unreachable. The token stays valid.
+        OutcomeUnknown: On entering the block, if no response arrived. The lock then ends by itself.
+        RequestRefused: On entering the block, if the server denies access.
+        LockLost: On entering the block, if the token has expired or was already used. On leaving it, if the lock was
+            lost.
 
     Example:
         >>> import coord
@@ -364,14 +375,18 @@ def election(
 
     Args:
         name: The name of the election. A lock with the same name shares its queue.
-        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the length
-            of a term.
-        timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
+        ttl: How many seconds it takes to replace a leader that has crashed or lost its connection. It does not limit
+            the length of a term.
+        timeout: How many seconds a campaign waits. The default is to wait forever; 0 does not wait.
         on_lost: Called with the guard if leadership is lost. It runs on the event loop in asyncio, or in a new thread
             in blocking code.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
+        LockTimeout: On entering `lead`, if the candidate is not elected within `timeout`.
+        CallTimeout: On entering `lead`, if the server does not respond in time.
+        RequestRefused: On entering `lead`, if the server denies access.
+        LeadershipLost: On leaving `lead`, if leadership was lost.
 
     Example:
         >>> import coord
@@ -404,8 +419,8 @@ def once(
 
     Args:
         name: The name of the job.
-        ttl: As for `lock`.
-        timeout: How long to wait for a run in another process. The default is to wait forever.
+        ttl: In seconds, as for `lock`.
+        timeout: Seconds to wait for a run in another process. The default is to wait forever.
         max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
         on_conflict: What to do if another process is running the job. "wait" waits for its result. "raise" immediately
             raises `AlreadyRunning`. "skip" returns None after verifying that the other process is alive, which takes up
@@ -415,6 +430,9 @@ def once(
 
     Raises:
         UsageError: If an argument is invalid.
+        AlreadyDone, AlreadyRunning, OnceFailed: On entering the block, as described above.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
+        OutcomeUnknown: On leaving the block, if the completion may not have been recorded.
 
     Example:
         >>> import contextlib, coord
@@ -448,19 +466,21 @@ def unique(
 
     Args:
         name: The name of the work.
-        period: The minimum time from the start of a successful run to the next run. With None, runs are only prevented
-            from overlapping.
+        period: The minimum time in seconds from the start of a successful run to the next run. With None, runs are only
+            prevented from overlapping.
         on_conflict: What to do if the work is running or has already run in this period. "wait" waits until it can run.
             "raise" immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None after verifying that the
             other process is alive, which takes up to about half its `ttl`. If that process has died, this call runs the
             work.
-        ttl: As for `lock`.
-        timeout: How long to wait with ``on_conflict="wait"`` before raising `LockTimeout`. The default is to wait
+        ttl: In seconds, as for `lock`.
+        timeout: Seconds to wait with ``on_conflict="wait"`` before raising `LockTimeout`. The default is to wait
             forever.
         on_lost: As for `lock`.
 
     Raises:
         UsageError: If an argument is invalid.
+        AlreadyDone, AlreadyRunning: On entering the block, as described above.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord
@@ -498,7 +518,7 @@ def every(
         name: The name of the job, which must be the same in all processes.
         timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
         ttl: How long it takes to replace a crashed leader, in seconds.
-        offset: Delays every run by this duration: ``every("1d", offset="3h")``.
+        offset: Delays every run by this duration, in seconds or with a unit: ``every("1d", offset="3h")``.
         grace: How late a run may start. The minimum is one second. By default, a run may start until the next one is
             due.
         keep: The number of runs to keep, from 1 to 1000.
@@ -569,12 +589,14 @@ def partitioner(
             time; members with the new number own nothing until they are the majority.
         on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
             loop in asyncio, or in a separate thread in blocking code.
-        grace: The time limit for `on_release`, after which the shards are released regardless.
-        ttl: How long it takes to reassign the shards of a crashed member.
-        timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
+        grace: The time limit in seconds for `on_release`, after which the shards are released regardless.
+        ttl: How many seconds it takes to reassign the shards of a crashed member.
+        timeout: The timeout in seconds for joining. Shards that are not claimed in time are claimed later.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout, Unavailable: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -620,19 +642,21 @@ def register(
         metadata: Arbitrary strings that are visible to clients.
         weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
-        ttl: How long the registration outlives a crashed process.
+        ttl: How many seconds the registration outlives a crashed process.
         id: An ID that is unique within the service. Random by default.
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
-        check_every: The interval between calls to `check`.
+        check_every: The interval in seconds between calls to `check`.
         check_timeout: How long a call to `check` may take before it counts as a failure. Defaults to 5 seconds, or
             to `check_every` if that is shorter.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: The timeout for opening the registration.
+        timeout: The timeout in seconds for opening the registration.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -688,11 +712,13 @@ def serving(
     Args:
         service: Name of the service.
         address: The address to advertise.
-        drain: The delay between deregistration and server shutdown.
+        drain: The delay in seconds between deregistration and server shutdown.
         options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
 
     Raises:
         UsageError: If an argument is invalid.
+        ClosedError: On entering the block, if this object or the client is closed. Failed requests are retried in the
+            background instead of raising.
 
     Example:
         >>> import coord, socket
@@ -740,10 +766,12 @@ def discover(
             and CoreDNS.
         cache_file: The path of a file that stores the last known instances. It is used if the server is unreachable
             when the view is opened.
-        timeout: The timeout of the initial read.
+        timeout: The timeout of the initial read, in seconds.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -775,7 +803,7 @@ async def instances(service: str = "", *, layout: Layout = "coord", timeout: Tim
     Args:
         service: Name of the service.
         layout: As for `AsyncView`.
-        timeout: How long to wait for the server.
+        timeout: Seconds to wait for the server.
 
     Raises:
         RequestError, ClusterReset, ClosedError: If the request fails.
@@ -817,10 +845,12 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
 
     Args:
         name: The name of the party.
-        timeout: The timeout for opening the party. Defaults to the client's timeout.
+        timeout: The timeout in seconds for opening the party. Defaults to the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -900,10 +930,14 @@ def config(
             A call that raises is retried until it succeeds.
         report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
             in the background, and is skipped if the user lacks permission.
-        timeout: The timeout of the initial read. Defaults to the client's timeout.
+        timeout: The timeout of the initial read, in seconds. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
+        ConfigInvalid: On entering the block, if the stored values do not match the model and there is no cache file to
+            fall back to. Later problems, such as `ConfigLost`, are reported in `error` instead.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -942,10 +976,12 @@ def cache(key: str | bytes, *, prefix: bool = False, timeout: Timeout = DEFAULT)
     Args:
         key: The key, or with ``prefix=True`` the key prefix.
         prefix: Whether to cache all keys that start with `key`.
-        timeout: The timeout of the initial read. Defaults to the client's timeout.
+        timeout: The timeout of the initial read, in seconds. Defaults to the client's timeout.
 
     Raises:
         UsageError: If `key` is empty and ``prefix=False``.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -982,7 +1018,7 @@ async def stm(
         isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
-        timeout: The total time for all attempts. The default is the client's timeout.
+        timeout: The total time in seconds for all attempts. The default is the client's timeout.
 
     Raises:
         TxnConflict: If every attempt had a conflict.
@@ -1024,7 +1060,7 @@ def counter(
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
-        period: If given, the counter restarts from `start` this long after its first update, and its keys are
+        period: If given, the counter restarts from `start` this many seconds after its first update, and its keys are
             deleted some time later. Further updates do not extend the period.
 
     Raises:
@@ -1054,7 +1090,7 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
     Args:
         name: The name of the rate limit.
         rate: The number of tokens added per period.
-        per: The length of the period.
+        per: The length of the period, in seconds.
         burst: The capacity of the bucket. The default is one period's worth of tokens, and at least 1.
 
     Raises:
@@ -1095,17 +1131,17 @@ def queue(
         model: The type of the items: a pydantic model, a dataclass or a TypedDict. `put` refuses an item that does not
             fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
-        visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-            A worker then fails the attempt, and replaces a handler that is stuck.
+        visibility_timeout: How many seconds a consumer may hold a job without calling ``job.extend()``. None means no
+            limit. A worker then fails the attempt, and replaces a handler that is stuck.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack` or a lost consumer. By default
             the delay doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single
             consumer keeps strict order, unless it crashes or loses its lease.
-        dedup_window: How long the `dedup_key` of a job is remembered.
+        dedup_window: How many seconds the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
-        ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
-            this.
+        ttl: How many seconds it takes to redeliver the jobs of a consumer that has died. Processing a job may take
+            longer than this.
         on_lost: Called with a job that this consumer has lost.
 
     Raises:
@@ -1146,7 +1182,7 @@ def topic(name: str, *, keep: int | None = 1000, keep_for: Duration | None = Non
     Args:
         name: The name of the topic.
         keep: The minimum number of messages to retain; None to retain all of them.
-        keep_for: The age at which messages are deleted; None for no limit.
+        keep_for: The age in seconds at which messages are deleted; None for no limit.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -1177,11 +1213,13 @@ def progress(
         job: The name of the job. Use a new name each time the job runs, because ended parts are kept for an hour.
         total: The total amount of work in this part; None if unknown.
         part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
-        ttl: How long it takes for a crashed worker's part to become VANISHED.
-        timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
+        ttl: How many seconds it takes for a crashed worker's part to become VANISHED.
+        timeout: The timeout in seconds for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a name is empty or an argument is invalid.
+        CallTimeout: On entering or leaving the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -1213,11 +1251,14 @@ def barrier(
         name: The name of the barrier.
         parties: The number of parties, from 1 to 100. All clients must pass the same value.
         action: Called by the last party of each round, before any party is released.
-        timeout: The default timeout of `wait`. None waits forever.
-        ttl: How long it takes for the barrier to break after a waiting party dies.
+        timeout: The default timeout of `wait`, in seconds. None waits forever.
+        ttl: How many seconds it takes for the barrier to break after a waiting party dies.
 
     Raises:
         UsageError: If an argument is invalid.
+        BarrierTimeout, BarrierBroken: On entering the block, if the other parties do not arrive in time or the barrier
+            breaks.
+        CallTimeout, OutcomeUnknown, LeaseLost: On entering the block, if contact with the server is lost.
 
     Example:
         >>> import coord
@@ -1271,11 +1312,13 @@ def double_barrier(
     Args:
         name: The name of the barrier.
         parties: The size of a group, from 1 to 100. All clients must pass the same value.
-        ttl: How long a party that has died can delay the others.
-        timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
+        ttl: How many seconds a party that has died can delay the others.
+        timeout: The default timeout of `enter` and `leave`, in seconds. None waits forever, and 0 does not wait.
 
     Raises:
         UsageError: If an argument is invalid.
+        WaitTimeout: On entering or leaving the block, if the other parties do not follow within `timeout`.
+        CallTimeout, LeaseLost: On entering or leaving the block, if the server is unreachable or the lease is lost.
 
     Example:
         >>> import coord

@@ -446,7 +446,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
     async def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
         """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share a lease.
 
-        Keys written with ``lease=session.lease`` exist as long as this client does.
+        Keys written with ``lease=session.lease`` exist as long as this client does, and for up to `ttl` seconds after a
+        crash.
 
         Raises:
             UsageError: If `ttl` is invalid.
@@ -638,7 +639,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
     ) -> list[Finding]:
         """Check the cluster and the objects in it, and return any problems found, most severe first.
 
-        An unreachable server is reported as a finding rather than raised. The check is read-only.
+        An unreachable server is reported as a finding rather than raised. The check is read-only. Each request that
+        checks a server may take `timeout` seconds.
 
         Provisional: this method and its result may change in a minor release.
 

@@ -185,7 +185,7 @@ class Server:
 
         Raises:
             StartError: An address is in use, or the data directory cannot be used.
-            CertificateError: A certificate or key file cannot be used.
+            CertificateFileError: A certificate or key file cannot be used.
             ConfigError: The token keys cannot be used.
             DiscoveryError: Discovery failed, or the cluster is already full.
             UsageError: The GIL is disabled.

@@ -31,10 +31,12 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     Args:
         key: The key, or with ``prefix=True`` the key prefix.
         prefix: Whether to cache all keys that start with `key`.
-        timeout: The timeout of the initial read. Defaults to the client's timeout.
+        timeout: The timeout of the initial read, in seconds. Defaults to the client's timeout.
 
     Raises:
         UsageError: If `key` is empty and ``prefix=False``.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord

@@ -25,7 +25,7 @@ class Counter(Named):
         start: The initial value.
         minimum: The lower bound for updates made through this object, if any.
         maximum: The upper bound for updates made through this object, if any.
-        period: If given, the counter restarts from `start` this long after its first update, and its keys are
+        period: If given, the counter restarts from `start` this many seconds after its first update, and its keys are
             deleted some time later. Further updates do not extend the period.
 
     Raises:

@@ -75,7 +75,7 @@ def stm(
         isolation: The isolation level. The guide to reading and writing keys compares the levels.
         max_attempts: The maximum number of runs.
         prefetch: Keys to read in one request before the first run.
-        timeout: The total time for all attempts. The default is the client's timeout.
+        timeout: The total time in seconds for all attempts. The default is the client's timeout.
 
     Raises:
         TxnConflict: If every attempt had a conflict.

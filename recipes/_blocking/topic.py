@@ -33,7 +33,7 @@ class Subscription(Reader, Checked):
         """Return the next message, waiting if necessary.
 
         Args:
-            timeout: How long to wait. None waits forever, and 0 does not wait.
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
 
         Raises:
             WaitTimeout: If no message arrives in time.
@@ -96,7 +96,7 @@ class Topic(Publisher):
     Args:
         name: The name of the topic.
         keep: The minimum number of messages to retain; None to retain all of them.
-        keep_for: The age at which messages are deleted; None for no limit.
+        keep_for: The age in seconds at which messages are deleted; None for no limit.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -133,6 +133,7 @@ class Topic(Publisher):
 
         Raises:
             UsageError: If the revision is invalid.
+            CallTimeout: On entering the block, if the server does not respond in time.
         """
         if from_revision is not None:
             check_int(from_revision, "from_revision", minimum=0)

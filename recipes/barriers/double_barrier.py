@@ -144,11 +144,13 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
     Args:
         name: The name of the barrier.
         parties: The size of a group, from 1 to 100. All clients must pass the same value.
-        ttl: How long a party that has died can delay the others.
-        timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
+        ttl: How many seconds a party that has died can delay the others.
+        timeout: The default timeout of `enter` and `leave`, in seconds. None waits forever, and 0 does not wait.
 
     Raises:
         UsageError: If an argument is invalid.
+        WaitTimeout: On entering or leaving the block, if the other parties do not follow within `timeout`.
+        CallTimeout, LeaseLost: On entering or leaving the block, if the server is unreachable or the lease is lost.
 
     Example:
         >>> import coord
@@ -162,7 +164,7 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
         """Wait until the group is complete, and return True.
 
         Raises:
-            WaitTimeout: If the group is not complete in time. This party is no longer counted.
+            WaitTimeout: If the group is not complete within `timeout` seconds. This party is no longer counted.
             UsageError: If this object has already been entered, or waiting parties use a different group size.
             LeaseLost: If the lease is lost during the wait.
             CallTimeout: If the server is unreachable.
@@ -181,7 +183,7 @@ class AsyncDoubleBarrier(DoubleBarrierBase):
         """Leave, wait until the rest of the group has left or died, and return True.
 
         Raises:
-            WaitTimeout: If the other parties do not leave in time. This party has left regardless.
+            WaitTimeout: If the other parties do not leave within `timeout` seconds. This party has left regardless.
             NotOwner: If this object has not been entered.
             LeaseLost: If the lease was lost. The other parties may have left without waiting for this one.
             CallTimeout: If the server is unreachable.

@@ -106,10 +106,14 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             A call that raises is retried until it succeeds.
         report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
             in the background, and is skipped if the user lacks permission.
-        timeout: The timeout of the initial read. Defaults to the client's timeout.
+        timeout: The timeout of the initial read, in seconds. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
+        ConfigInvalid: On entering the block, if the stored values do not match the model and there is no cache file to
+            fall back to. Later problems, such as `ConfigLost`, are reported in `error` instead.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -360,7 +364,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 replaces the keys below the field.
             if_revision: Write only if the configuration has not changed since this revision, as returned by `stored`.
                 Deleting a field outside coord does not count as a change.
-            timeout: How long to wait for the server. Defaults to the client's timeout.
+            timeout: Seconds to wait for the server. Defaults to the client's timeout.
 
         Raises:
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.

@@ -183,10 +183,12 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
     Args:
         name: The name of the party.
-        timeout: The timeout for opening the party. Defaults to the client's timeout.
+        timeout: The timeout in seconds for opening the party. Defaults to the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -232,12 +234,13 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
         Args:
             metadata: Arbitrary strings that are visible to other members.
-            ttl: How long it takes to remove a member whose process has crashed.
+            ttl: How many seconds it takes to remove a member whose process has crashed.
             id: The member's ID. Random by default.
-            timeout: The timeout for joining. Defaults to the client's timeout.
+            timeout: The timeout in seconds for joining. Defaults to the client's timeout.
 
         Raises:
             UsageError: If an argument is invalid.
+            CallTimeout: On entering the block, if the server does not respond in time.
         """
         member = new_member(self.name, metadata, id)
         return AsyncMembership(self._client, member, f"the membership of {self.name!r}", ttl, timeout)
@@ -247,7 +250,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
         Args:
             count: The number of members to wait for. With 0, the current members are returned immediately.
-            timeout: How long to wait. The default is to wait forever; 0 does not wait.
+            timeout: Seconds to wait. The default is to wait forever; 0 does not wait.
 
         Raises:
             WaitTimeout: If the party had fewer than `count` members when the timeout expired.

@@ -44,11 +44,12 @@ class Delivery(_Replacements, Generic[J]):
         """Take the next job, waiting if necessary: ``with queue.take() as job: ...``.
 
         Args:
-            timeout: How long to wait. None waits forever, and 0 does not wait.
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
 
         Raises:
             QueueEmpty: If no job became available in time.
             CallTimeout: If the server is unreachable.
+            JobLost: On leaving the block, if the job was requeued in the meantime.
         """
         return self._take(timeout)
 
@@ -63,11 +64,12 @@ class AsyncDelivery(_Replacements, Generic[A]):
         """Take the next job, waiting if necessary: ``async with queue.take() as job: ...`` or ``await queue.take()``.
 
         Args:
-            timeout: How long to wait. None waits forever, and 0 does not wait.
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
 
         Raises:
             QueueEmpty: If no job became available in time.
             CallTimeout: If the server is unreachable.
+            JobLost: On leaving the block, if the job was requeued in the meantime.
         """
         return PendingJob(self._take(timeout))
 

@@ -57,17 +57,17 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         model: The type of the items: a pydantic model, a dataclass or a TypedDict. `put` refuses an item that does not
             fit. A consumer fails the attempt and takes the next job, because a newer consumer may accept the item.
         maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
-        visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
-            A worker then fails the attempt, and replaces a handler that is stuck.
+        visibility_timeout: How many seconds a consumer may hold a job without calling ``job.extend()``. None means no
+            limit. A worker then fails the attempt, and replaces a handler that is stuck.
         max_attempts: The number of attempts after which a job is marked as dead. None means no limit.
         backoff: How long a failed job waits: a duration, one of tenacity's wait strategies, or a plain function
             ``(attempts, error)`` that returns a duration; `error` is None after a `nack` or a lost consumer. By default
             the delay doubles from one second to an hour, and jitter shortens it by up to half. With 0, a single
             consumer keeps strict order, unless it crashes or loses its lease.
-        dedup_window: How long the `dedup_key` of a job is remembered.
+        dedup_window: How many seconds the `dedup_key` of a job is remembered.
         gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
-        ttl: How long it takes to redeliver the jobs of a consumer that has died. Processing a job may take longer than
-            this.
+        ttl: How many seconds it takes to redeliver the jobs of a consumer that has died. Processing a job may take
+            longer than this.
         on_lost: Called with a job that this consumer has lost.
 
     Raises:
@@ -140,13 +140,13 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Args:
             item: An instance of the model. Without one: a str, bytes, or a JSON-serializable value with str keys.
             priority: From 0 (delivered first) to 255 (delivered last).
-            delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
+            delay: Do not deliver the job before this many seconds have passed, or before this timezone-aware datetime.
             dedup_key: If a job was enqueued with the same key within `dedup_window`, return its ID instead of enqueuing
                 a new one.
             unique_key: If a job with the same key is waiting, delayed or running, return its ID instead of enqueuing
                 a new one. At most 64 KiB.
             task: A name for the job that a `QueueGate` can wait for.
-            timeout: How long to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
+            timeout: Seconds to wait; 0 does not wait for free space. The default is no limit for a bounded queue, and
                 the client's timeout otherwise.
 
         Raises:
@@ -177,8 +177,8 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Args:
             items: The items; see `put`.
             priority: The priority of all jobs.
-            delay: The delay of all jobs.
-            timeout: How long the whole call may take. By default, each batch has as long as a `put`.
+            delay: The delay of all jobs, in seconds.
+            timeout: How many seconds the whole call may take. By default, each batch has as long as a `put`.
 
         Raises:
             PutIncomplete: If a batch failed. The error says which items were enqueued.
@@ -213,7 +213,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
                 `functools.partial` of one. It can run blocking code with ``job.to_thread``, for which the worker has
                 a thread for each slot.
             concurrency: How many jobs are processed at the same time.
-            grace: How long running jobs may take to finish once the worker is stopped.
+            grace: How many seconds running jobs may take to finish once the worker is stopped.
 
         Raises:
             UsageError: If an argument is invalid.
@@ -227,7 +227,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         """Wait until all jobs, from any producer, have been acknowledged or are dead, and return True.
 
         Raises:
-            WaitTimeout: If unfinished jobs remain after `timeout`.
+            WaitTimeout: If unfinished jobs remain after `timeout` seconds.
             CallTimeout: If the server is unreachable.
         """
         await run_async(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
@@ -266,7 +266,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
 
         Args:
             auto_resume: Resume as soon as the consumers' `gate` condition holds, which may be immediately.
-            timeout: How long to wait for the server.
+            timeout: Seconds to wait for the server.
 
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been paused.
@@ -308,7 +308,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Args:
             limit: The size of the page, from 1 to 1000.
             after: The `cursor` of the previous page.
-            timeout: How long to wait for the server.
+            timeout: Seconds to wait for the server.
 
         Raises:
             CallTimeout: If the server is unreachable.

@@ -203,10 +203,12 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
             and CoreDNS.
         cache_file: The path of a file that stores the last known instances. It is used if the server is unreachable
             when the view is opened.
-        timeout: The timeout of the initial read.
+        timeout: The timeout of the initial read, in seconds.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -281,7 +283,7 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
 
         Args:
             key: The routing key for ``balance="sticky"``, such as a user ID.
-            timeout: How long to wait if no instance is available. None waits forever.
+            timeout: Seconds to wait if no instance is available. None waits forever.
 
         Raises:
             NoInstances: If no instance becomes available before the timeout expires.
@@ -358,7 +360,7 @@ async def async_instances(
     Args:
         service: Name of the service.
         layout: As for `AsyncView`.
-        timeout: How long to wait for the server.
+        timeout: Seconds to wait for the server.
 
     Raises:
         RequestError, ClusterReset, ClosedError: If the request fails.

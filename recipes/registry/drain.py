@@ -112,8 +112,8 @@ class AsyncDrains(Named):
         Args:
             instance: The instance, its ID or its address. None drains the whole service.
             reason: An explanation for other operators.
-            duration: Remove the drain automatically after this time.
-            timeout: How long to wait for the server.
+            duration: Remove the drain automatically after this many seconds.
+            timeout: Seconds to wait for the server.
 
         Raises:
             UsageError: If an argument is invalid.

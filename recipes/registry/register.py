@@ -48,19 +48,21 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         metadata: Arbitrary strings that are visible to clients.
         weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
-        ttl: How long the registration outlives a crashed process.
+        ttl: How many seconds the registration outlives a crashed process.
         id: An ID that is unique within the service. Random by default.
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
-        check_every: The interval between calls to `check`.
+        check_every: The interval in seconds between calls to `check`.
         check_timeout: How long a call to `check` may take before it counts as a failure. Defaults to 5 seconds, or
             to `check_every` if that is shorter.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: The timeout for opening the registration.
+        timeout: The timeout in seconds for opening the registration.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord

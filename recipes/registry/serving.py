@@ -84,11 +84,13 @@ class AsyncServing(Checked):
     Args:
         service: Name of the service.
         address: The address to advertise.
-        drain: The delay between deregistration and server shutdown.
+        drain: The delay in seconds between deregistration and server shutdown.
         options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
 
     Raises:
         UsageError: If an argument is invalid.
+        ClosedError: On entering the block, if this object or the client is closed. Failed requests are retried in the
+            background instead of raising.
 
     Example:
         >>> import coord, socket

@@ -1,6 +1,7 @@
 """The public API is small, complete and documented."""
 
 import inspect
+import re
 import types
 from pathlib import Path
 
@@ -51,10 +52,24 @@ def test_every_class_of_a_recipe_can_be_imported():
     assert {name for name in results if name.isidentifier() and name != "Result"} <= importable
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_functions_classes_and_methods_have_docstrings(module):
+def callables(module: types.ModuleType) -> dict[str, object]:
     found = {name: each for name, each in exported(module).items() if inspect.isfunction(each) or inspect.isclass(each)}
     for name, owner in list(found.items()):
         methods = inspect.getmembers(owner, inspect.isfunction) if inspect.isclass(owner) else []
         found |= {f"{name}.{method}": each for method, each in methods if not method.startswith("_")}
-    report([name for name, each in found.items() if not inspect.getdoc(each)])
+    return dict(found)
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_functions_classes_and_methods_have_docstrings(module):
+    report([name for name, each in callables(module).items() if not inspect.getdoc(each)])
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_durations_have_a_unit(module):
+    docstrings = {
+        name: inspect.getdoc(each) or ""
+        for name, each in callables(module).items()
+        if inspect.isfunction(each) and "Duration" in str(inspect.signature(each))
+    }
+    report([name for name, text in docstrings.items() if not re.search(r"[Ss]econds|See `coord\.", text)])

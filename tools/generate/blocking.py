@@ -6,8 +6,8 @@ and docstring is therefore written only once.
 There is one rule: a definition whose name begins with ``Async`` or ``async_`` is copied without ``async``, ``await``
 and these prefixes, and ``run_async`` becomes ``run_blocking``. Everything else is imported from the source module.
 
-Where the two must differ further, both are handwritten in the source module, such as `AsyncGuard` and `Guard`, and
-nothing is generated for them. Type checkers catch a missing or redundant ``run_async``.
+Where the two must differ further, both are handwritten in the source module, such as `AsyncBlockGuard` and
+`BlockGuard`, and nothing is generated for them. Type checkers catch a missing or redundant ``run_async``.
 """
 
 from __future__ import annotations

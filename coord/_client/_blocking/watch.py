@@ -120,7 +120,7 @@ class Watch(Checked):
         """Wait for the next batch.
 
         Args:
-            timeout: How long to wait. Defaults to the timeout passed to `Client.watch`.
+            timeout: Seconds to wait. Defaults to the timeout passed to `Client.watch`.
 
         Raises:
             WaitTimeout: If nothing changed before the timeout. The watch stays open.

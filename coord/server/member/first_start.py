@@ -80,7 +80,7 @@ class FirstStart:
 
         Raises:
             BootRefused: The directory cannot be started with this configuration.
-            CertificateError: A certificate or key file cannot be used.
+            CertificateFileError: A certificate or key file cannot be used.
         """
         self._config, self._environment, self._backend = config, environment, backend
         self._dialer = environment.dialer(Certificates(config.peer_security))

@@ -48,7 +48,7 @@ class Dialer:
         """Load the certificates once, to report unusable files early.
 
         Raises:
-            CertificateError: A file cannot be used.
+            CertificateFileError: A file cannot be used.
         """
         certificates.client_context()
         self.certificates = certificates

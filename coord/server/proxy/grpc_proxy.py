@@ -84,7 +84,7 @@ class GrpcProxy:
 
         Raises:
             ListenError: The address cannot be bound.
-            CertificateError: A certificate or key file cannot be used.
+            CertificateFileError: A certificate or key file cannot be used.
         """
         url = self._server.listen(url, self._certificates)
         await self._server.start()

@@ -157,7 +157,7 @@ class Members:
         """Create the channels. `own` is the address that the proxy listens on.
 
         Raises:
-            CertificateError: A certificate or key file cannot be used.
+            CertificateFileError: A certificate or key file cannot be used.
         """
         self._dialer = Dialer(certificates, _CHANNEL_OPTIONS)
         self._given = urls

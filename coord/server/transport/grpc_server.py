@@ -117,7 +117,7 @@ class GrpcServer:
 
         Raises:
             ListenError: The address is in use, or does not belong to this machine.
-            CertificateError: A certificate or key file cannot be used.
+            CertificateFileError: A certificate or key file cannot be used.
         """
         if url.secure:
             assert certificates is not None  # never fall back to plaintext

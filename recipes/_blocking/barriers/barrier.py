@@ -44,11 +44,14 @@ class Barrier(BarrierProperties):
         name: The name of the barrier.
         parties: The number of parties, from 1 to 100. All clients must pass the same value.
         action: Called by the last party of each round, before any party is released.
-        timeout: The default timeout of `wait`. None waits forever.
-        ttl: How long it takes for the barrier to break after a waiting party dies.
+        timeout: The default timeout of `wait`, in seconds. None waits forever.
+        ttl: How many seconds it takes for the barrier to break after a waiting party dies.
 
     Raises:
         UsageError: If an argument is invalid.
+        BarrierTimeout, BarrierBroken: On entering the block, if the other parties do not arrive in time or the barrier
+            breaks.
+        CallTimeout, OutcomeUnknown, LeaseLost: On entering the block, if contact with the server is lost.
 
     Example:
         >>> import coord
@@ -106,7 +109,7 @@ class Barrier(BarrierProperties):
         """Wait for all parties and return this party's index, from 0 to ``parties - 1`` in order of arrival.
 
         Args:
-            timeout: Overrides the barrier's timeout. With 0, the party arrives only if it is the last one.
+            timeout: Overrides the barrier's timeout, in seconds. With 0, the party arrives only if it is the last one.
 
         Raises:
             BarrierBroken: If the barrier is broken, or breaks during the wait.
@@ -142,7 +145,7 @@ class Barrier(BarrierProperties):
         Args:
             error: The exception that `wait` raised. If given, the barrier is reset only if no other party has reset it
                 since, so every party can call ``reset(error)`` without breaking the next round.
-            timeout: How long to wait for the server.
+            timeout: Seconds to wait for the server.
 
         Raises:
             CallTimeout: If the server is unreachable. The barrier may have been reset.

@@ -22,11 +22,13 @@ class DoubleBarrier(DoubleBarrierBase):
     Args:
         name: The name of the barrier.
         parties: The size of a group, from 1 to 100. All clients must pass the same value.
-        ttl: How long a party that has died can delay the others.
-        timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
+        ttl: How many seconds a party that has died can delay the others.
+        timeout: The default timeout of `enter` and `leave`, in seconds. None waits forever, and 0 does not wait.
 
     Raises:
         UsageError: If an argument is invalid.
+        WaitTimeout: On entering or leaving the block, if the other parties do not follow within `timeout`.
+        CallTimeout, LeaseLost: On entering or leaving the block, if the server is unreachable or the lease is lost.
 
     Example:
         >>> import coord
@@ -40,7 +42,7 @@ class DoubleBarrier(DoubleBarrierBase):
         """Wait until the group is complete, and return True.
 
         Raises:
-            WaitTimeout: If the group is not complete in time. This party is no longer counted.
+            WaitTimeout: If the group is not complete within `timeout` seconds. This party is no longer counted.
             UsageError: If this object has already been entered, or waiting parties use a different group size.
             LeaseLost: If the lease is lost during the wait.
             CallTimeout: If the server is unreachable.
@@ -59,7 +61,7 @@ class DoubleBarrier(DoubleBarrierBase):
         """Leave, wait until the rest of the group has left or died, and return True.
 
         Raises:
-            WaitTimeout: If the other parties do not leave in time. This party has left regardless.
+            WaitTimeout: If the other parties do not leave within `timeout` seconds. This party has left regardless.
             NotOwner: If this object has not been entered.
             LeaseLost: If the lease was lost. The other parties may have left without waiting for this one.
             CallTimeout: If the server is unreachable.

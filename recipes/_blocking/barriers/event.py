@@ -66,7 +66,7 @@ class Event(Named):
         return self.wait(0)
 
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until the flag is set, even if only briefly. Return False if `timeout` expires first.
+        """Wait until the flag is set, even if only briefly. Return False if `timeout` seconds pass first.
 
         Raises:
             CallTimeout: If the server is unreachable.

@@ -60,7 +60,7 @@ class Latch(Named):
         """Wait until the count is 0, and return True.
 
         Raises:
-            WaitTimeout: If the count is still positive after `timeout`.
+            WaitTimeout: If the count is still positive after `timeout` seconds.
             UsageError: If the latch was created with a different initial count.
             CallTimeout: If the server is unreachable.
         """

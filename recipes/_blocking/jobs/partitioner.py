@@ -48,12 +48,14 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
             time; members with the new number own nothing until they are the majority.
         on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
             loop in asyncio, or in a separate thread in blocking code.
-        grace: The time limit for `on_release`, after which the shards are released regardless.
-        ttl: How long it takes to reassign the shards of a crashed member.
-        timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
+        grace: The time limit in seconds for `on_release`, after which the shards are released regardless.
+        ttl: How many seconds it takes to reassign the shards of a crashed member.
+        timeout: The timeout in seconds for joining. Shards that are not claimed in time are claimed later.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout, Unavailable: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord

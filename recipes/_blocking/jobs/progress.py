@@ -122,11 +122,13 @@ class Progress(Checked):
         job: The name of the job. Use a new name each time the job runs, because ended parts are kept for an hour.
         total: The total amount of work in this part; None if unknown.
         part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
-        ttl: How long it takes for a crashed worker's part to become VANISHED.
-        timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
+        ttl: How many seconds it takes for a crashed worker's part to become VANISHED.
+        timeout: The timeout in seconds for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a name is empty or an argument is invalid.
+        CallTimeout: On entering or leaving the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord

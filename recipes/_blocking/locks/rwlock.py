@@ -55,14 +55,15 @@ class RWLock(Checked):
 
     Args:
         name: The name of the lock.
-        ttl: As for `lock`.
-        timeout: As for `lock`.
+        ttl: In seconds, as for `lock`.
+        timeout: In seconds, as for `lock`.
         on_lost: Called with the guard if ownership is lost.
-        max_hold: As for `lock`.
+        max_hold: In seconds, as for `lock`.
         label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord

@@ -34,14 +34,15 @@ class Semaphore(Acquirable[Permit]):
         name: The name of the semaphore.
         value: The limit on the permits in use. It is not stored: each caller enters within its own limit.
         weight: How many permits each acquisition takes.
-        ttl: How long a permit outlives a holder that has crashed or lost its connection.
-        timeout: As for `lock`.
+        ttl: How many seconds a permit outlives a holder that has crashed or lost its connection.
+        timeout: In seconds, as for `lock`.
         on_lost: Called with the guard if a permit is lost.
-        max_hold: As for `lock`.
+        max_hold: In seconds, as for `lock`.
         label: As for `lock`.
 
     Raises:
         UsageError: If the name is empty, `value` or a duration is invalid, or `weight` exceeds `value`.
+        LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:
         >>> import coord

@@ -43,10 +43,10 @@ class Job(JobBase[ItemT], Guard):
         """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
         Args:
-            delay: How long to wait before redelivering the job. Defaults to the queue's backoff.
+            delay: Seconds to wait before redelivering the job. Defaults to the queue's backoff.
             reason: Why the attempt failed; stored with the job's failures.
             retry: False marks the job as dead immediately, whatever attempts it has left.
-            timeout: How long to wait for the server.
+            timeout: Seconds to wait for the server.
 
         Raises:
             JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.

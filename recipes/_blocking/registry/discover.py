@@ -48,10 +48,12 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             and CoreDNS.
         cache_file: The path of a file that stores the last known instances. It is used if the server is unreachable
             when the view is opened.
-        timeout: The timeout of the initial read.
+        timeout: The timeout of the initial read, in seconds.
 
     Raises:
         UsageError: If an argument is invalid.
+        CallTimeout: On entering the block, if the server does not respond in time.
+        RequestRefused: On entering the block, if the server denies access.
 
     Example:
         >>> import coord
@@ -126,7 +128,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
         Args:
             key: The routing key for ``balance="sticky"``, such as a user ID.
-            timeout: How long to wait if no instance is available. None waits forever.
+            timeout: Seconds to wait if no instance is available. None waits forever.
 
         Raises:
             NoInstances: If no instance becomes available before the timeout expires.
@@ -195,7 +197,7 @@ def instances(
     Args:
         service: Name of the service.
         layout: As for `View`.
-        timeout: How long to wait for the server.
+        timeout: Seconds to wait for the server.
 
     Raises:
         RequestError, ClusterReset, ClosedError: If the request fails.

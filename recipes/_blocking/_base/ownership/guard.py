@@ -35,7 +35,7 @@ class GuardEvent(Checked):
         return self._is_set()
 
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait for the event. Return False if the timeout expires first."""
+        """Wait for the event. Return False if `timeout` seconds pass first."""
         mailbox = Mailbox()
         self._waiters.append(waiter := (self._is_set, mailbox.post))
         try:
@@ -85,9 +85,9 @@ class Guard(BlockGuard):
         return in_thread(lambda: call(function, *args, **kwargs), executor=self._executor)
 
     def extend(self, duration: Duration | None = None, /) -> Literal[True]:
-        """Restart the timer of `max_hold`, optionally with another duration for this time. It sends no request.
+        """Restart the timer of `max_hold`, optionally with another `duration` in seconds for this time.
 
-        It returns True, and has no effect if the holding time is not limited.
+        It sends no request, returns True, and has no effect if the holding time is not limited.
 
         Raises:
             LockLost: If ownership was lost.
@@ -105,8 +105,8 @@ class Guard(BlockGuard):
         Provisional: it may change in a minor release.
 
         Args:
-            ttl: How long the lock stays held if nobody adopts it, even if this process exits.
-            timeout: The timeout of the requests.
+            ttl: How many seconds the lock stays held if nobody adopts it, even if this process exits.
+            timeout: The timeout of the requests, in seconds.
 
         Raises:
             LockLost: If ownership was lost.
