@@ -23,6 +23,7 @@ from coord._core.backend import Backend, Session, WatchTarget
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import Joined, TxnResult, WatchBatch
 from coord._core.ops import Join
+from coord._core.ownership_log import KeyLabel
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
@@ -309,7 +310,7 @@ class BackendBase(Backend):
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
-        label: str = "",
+        label: KeyLabel | None = None,
     ) -> Declared:
         """See `Backend.declare`."""
         self._start_keeper()

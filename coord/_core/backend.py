@@ -24,6 +24,7 @@ from typing import Any, Protocol, overload
 
 from coord._core.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
 from coord._core.ops import Get, Join, Txn
+from coord._core.ownership_log import KeyLabel
 from coord._core.waiting import Listen
 
 
@@ -395,7 +396,7 @@ class Backend(Protocol):
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
-        label: str = "",
+        label: KeyLabel | None = None,
     ) -> Declared:
         """Have the keeper maintain `key` with `value`, attached to a lease.
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from coord._core import fork
-from coord._core.logs import SafeLogger
+from coord._core.logs import SafeLogger, log_fields
 from coord._core.shutdown import ExitStage, at_exit
 from coord._core.waiting import Mailbox
 
@@ -26,14 +26,20 @@ BURST_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.005
 
 
+class _Details(NamedTuple):
+    args: tuple[object, ...]
+    extra: dict[str, object]
+    error: BaseException | None = None
+
+
 class _Format(NamedTuple):
     logger: SafeLogger
     level: int
     text: str
 
-    def log(self, *args: object, error: BaseException | None = None) -> None:
+    def log(self, details: _Details) -> None:
         with fork.blocked():  # a child that inherits the locked buffer of a stream would hang when it writes
-            self.logger.log(self.level, self.text, *args, exc_info=error)
+            self.logger.log(self.level, self.text, *details.args, exc_info=details.error, extra=details.extra)
 
 
 class LogQueue:
@@ -45,19 +51,25 @@ class LogQueue:
 
     def after_fork(self) -> None:
         """Start empty in a forked child. The parent logs the pending messages."""
-        self._pending = deque[tuple[_Format, tuple[object, ...], BaseException | None]]()
+        self._pending = deque[tuple[_Format, _Details]]()
         self._writing = threading.Lock()  # never waited for
         self._counts = Counter[_Format]()
-        self._omitted: dict[_Format, tuple[object, ...]] = {}  # the arguments of the last omitted message
+        self._omitted: dict[_Format, _Details] = {}  # the last omitted message
         self._burst_end = -math.inf
 
     def add(
-        self, logger: SafeLogger, level: int, text: str, *args: object, exc_info: BaseException | None = None
+        self,
+        logger: SafeLogger,
+        level: int,
+        text: str,
+        *args: object,
+        exc_info: BaseException | None = None,
+        extra: dict[str, object] | None = None,
     ) -> None:
         """Log a message in the background."""
         if level < logger.getEffectiveLevel() or level <= logging.root.manager.disable:  # isEnabledFor takes a mutex
             return
-        self._pending.append((_Format(logger, level, text), args, exc_info))
+        self._pending.append((_Format(logger, level, text), _Details(args, extra or {}, exc_info)))
         if not self._writing.locked():
             self._start()
 
@@ -97,17 +109,18 @@ class LogQueue:
             elif self._omitted:
                 Mailbox().wait(POLL_SECONDS)
 
-    def _write(self, kind: _Format, args: tuple[object, ...], error: BaseException | None) -> None:
+    def _write(self, kind: _Format, details: _Details) -> None:
         self._counts[kind] += 1
         if self._counts[kind] > BURST_LIMIT:
-            self._omitted[kind] = args
+            self._omitted[kind] = details
         else:
-            kind.log(*args, error=error)
+            kind.log(details)
 
     def _summarize(self) -> None:
-        for kind, args in self._omitted.items():
+        for kind, last in self._omitted.items():
             text = "%d similar messages were omitted, the last of which is: " + kind.text
-            kind._replace(text=text).log(self._counts[kind] - BURST_LIMIT, *args)
+            count = self._counts[kind] - BURST_LIMIT
+            kind._replace(text=text).log(_Details((count, *last.args), last.extra | log_fields(omitted=count)))
         self._counts.clear()
         self._omitted.clear()
         self._burst_end = time.monotonic() + BURST_SECONDS

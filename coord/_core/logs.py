@@ -30,6 +30,11 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
             self.logger.log(level, msg, *args, exc_info=error, stacklevel=2, **kwargs)
 
 
+def log_fields(**facts: object) -> dict[str, object]:
+    """Return the ``extra`` of a log record. The prefix avoids the attributes of `logging` and of the application."""
+    return {f"coord_{name}": value for name, value in facts.items()}
+
+
 def describe_error(error: BaseException) -> str:
     """Return the type of an exception, and its message if it has one that can be formatted."""
     return f"{type(error).__name__}: {error if _can_format(error) else ''}".removesuffix(": ")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, NamedTuple
 
+from coord._core.keys import as_text
 from coord._core.log_queue import log_queue
-from coord._core.logs import SafeLogger
+from coord._core.logs import SafeLogger, log_fields
 
 logger = SafeLogger("coord.ownership")
 
@@ -21,18 +22,33 @@ _EXPLANATIONS: Final = {
 """The causes of `LeaseLost` that the application did not bring about, as it does by closing the client."""
 
 
-def log_loss(label: str, cause: str) -> None:
-    """Warn of a loss. `label` says what was lost, as in "lock 'stock'"."""
+class KeyLabel(NamedTuple):
+    """What messages call a key that the client maintains, such as "the registration of 'orders'"."""
+
+    kind: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"the {self.kind} of {self.name!r}"
+
+
+def log_loss(label: str, cause: str, **facts: object) -> None:
+    """Warn of a loss. `label` says what was lost, as in "lock 'stock'", and `facts` become fields of the record."""
     if cause in _EXPLANATIONS:
         kind, _, name = label.partition(" ")  # a format for each kind, so that a burst of locks hides no leadership
-        log_queue.add(logger, logging.WARNING, kind + " %s was lost: %s (%s)", name, cause, _EXPLANATIONS[cause])
+        text = kind + " %s was lost: %s (%s)"
+        extra = log_fields(event="lost", **facts, cause=cause)
+        log_queue.add(logger, logging.WARNING, text, name, cause, _EXPLANATIONS[cause], extra=extra)
 
 
-def log_recovery(label: str) -> None:
+def log_recovery(label: KeyLabel | None, key: bytes) -> None:
     """Log that a key which the client maintains is in the store again."""
-    log_queue.add(logger, logging.INFO, "%s has been restored", label)
+    kind, name = label or ("key", as_text(key))
+    extra = log_fields(event="restored", kind=kind, name=name)
+    log_queue.add(logger, logging.INFO, "%s has been restored", str(label or f"the key {key!r}"), extra=extra)
 
 
 def log_election(name: str, term: int) -> None:
     """Log that this process has been elected."""
-    log_queue.add(logger, logging.INFO, "this process is now the leader of %r, in term %d", name, term)
+    extra = log_fields(event="elected", kind="leadership", name=name, term=term)
+    log_queue.add(logger, logging.INFO, "this process is now the leader of %r, in term %d", name, term, extra=extra)

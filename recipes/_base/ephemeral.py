@@ -21,6 +21,7 @@ from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_second
 from coord._core.keys import as_text
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
+from coord._core.ownership_log import KeyLabel
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 
@@ -65,8 +66,10 @@ class EphemeralBase(Checked, Generic[V]):
     _shared = False
     """Whether another process takes the key over if this one dies."""
 
-    def __init__(self, client: RecipeClient, value: V, label: str, ttl: Duration, timeout: Timeout = DEFAULT) -> None:
-        self._label = label  # for messages, such as "the registration of 'orders'"
+    def __init__(
+        self, client: RecipeClient, value: V, label: KeyLabel, ttl: Duration, timeout: Timeout = DEFAULT
+    ) -> None:
+        self._label = label
         self._client = client
         self._value = value
         self._ttl = ttl_seconds(ttl)
@@ -76,7 +79,7 @@ class EphemeralBase(Checked, Generic[V]):
         self._scoped = False  # the key is deleted when this object is garbage-collected
         self._lock = threading.Lock()
         self._declared: Declared | None = None
-        self._warning = warn_if_never_opened(self, self._label)
+        self._warning = warn_if_never_opened(self, str(label))
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not open" if self._generation is None else "open"

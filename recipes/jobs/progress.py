@@ -32,6 +32,7 @@ from coord._core.keys import prefix_end
 from coord._core.logs import describe_error
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
+from coord._core.ownership_log import KeyLabel
 from coord._core.validation import check_int, check_number
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Get, Order, Put, Txn
@@ -351,7 +352,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
     def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
-        super().__init__(client, part, f"the progress of {part.job!r}", ttl)
+        super().__init__(client, part, KeyLabel("progress", part.job), ttl)
         self._wall = wall
         self._start(scoped=True)
 

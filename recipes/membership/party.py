@@ -20,6 +20,7 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.ownership_log import KeyLabel
 from coord._core.validation import check_int
 from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient
@@ -243,7 +244,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
             CallTimeout: On entering the block, if the server does not respond in time.
         """
         member = new_member(self.name, metadata, id)
-        return AsyncMembership(self._client, member, f"the membership of {self.name!r}", ttl, timeout)
+        return AsyncMembership(self._client, member, KeyLabel("membership", self.name), ttl, timeout)
 
     async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.

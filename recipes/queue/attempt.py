@@ -14,6 +14,7 @@ from coord.errors import JobLost
 from coord.recipes._base.ownership.guard import ENDED
 from coord.recipes.queue.backoff import default_delay
 from coord.recipes.queue.claim import Settlement, is_interruption
+from coord.recipes.queue.failure import failure_fields
 from coord.recipes.queue.job import JobBase
 
 logger = SafeLogger("coord.queue")
@@ -154,4 +155,6 @@ class Attempt:
         interrupted = is_interruption(error)
         if self.job.state is not LeaseState.LOST or not (interrupted or isinstance(error, JobLost)):
             level, what = (logging.WARNING, "was interrupted") if interrupted else (logging.ERROR, "failed")
-            logger.log(level, "the handler of %s %s", self._claim.label, what, exc_info=error)
+            event = "interrupted" if interrupted else "failed"
+            extra = failure_fields(event, self.job.name, self.job.id, self.job.attempts, error)
+            logger.log(level, "the handler of %s %s", self._claim.label, what, exc_info=error, extra=extra)

@@ -10,7 +10,7 @@ import traceback
 from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
 
-from coord._core.logs import SafeLogger
+from coord._core.logs import SafeLogger, log_fields
 from coord.recipes._base.records import encode_json, none_if_invalid
 
 logger = SafeLogger("coord.queue")
@@ -57,10 +57,18 @@ class FailureReport(NamedTuple):
     def log(self) -> None:
         """Log an error if the job is dead, and a warning otherwise."""
         details = (self.job, self.queue, self.attempt, self.reason)
+        extra = failure_fields("dead" if self.is_last else "failed", self.queue, self.job, self.attempt, self.error)
         if self.is_last:
-            logger.error("job %r in queue %r is dead after attempt %d: %s", *details, exc_info=self.error)
+            logger.error("job %r in queue %r is dead after attempt %d: %s", *details, exc_info=self.error, extra=extra)
         else:
-            logger.warning("job %r in queue %r will be retried, attempt %d failed: %s", *details, exc_info=self.error)
+            text = "job %r in queue %r will be retried, attempt %d failed: %s"
+            logger.warning(text, *details, exc_info=self.error, extra=extra)
+
+
+def failure_fields(event: str, queue: str, job: str, attempt: int, error: BaseException | None) -> dict[str, object]:
+    """Return the fields of a log record about an attempt. They omit the error's text, which may quote the payload."""
+    error_type = None if error is None else type(error).__name__
+    return log_fields(event=event, queue=queue, job=job, attempt=attempt, error=error_type)
 
 
 def new_failure(attempt: int, cause: BaseException | str) -> JobFailure:

@@ -24,7 +24,7 @@ from coord._core.error_groups import TRANSIENT
 from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger
 from coord._core.model import KeyValue, LeaseState, TxnResult
-from coord._core.ownership_log import log_loss, log_recovery
+from coord._core.ownership_log import KeyLabel, log_loss, log_recovery
 from coord._core.waiting import Listeners
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
@@ -92,7 +92,7 @@ class Declaration:
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
-        label: str = "",
+        label: KeyLabel | None = None,
     ) -> None:
         self.key = key
         self.ttl = ttl
@@ -241,7 +241,7 @@ class Declaration:
         """Log that a key that had been stored was lost, once until it is restored."""
         if self._label and self.revision and not self._loss_logged:
             self._loss_logged = True
-            log_loss(self._label, cause)
+            log_loss(str(self._label), cause, **self._label._asdict())
 
     def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
@@ -338,7 +338,7 @@ class Declaration:
         if error is None:
             if self._loss_logged or self._refusal_logged:
                 self._loss_logged = self._refusal_logged = False
-                log_recovery(self._label or f"the key {self.key!r}")
+                log_recovery(self._label, self.key)
             self._backoff.reset()
             self._stored = version
             self._next_request = self._last_put + self._pace

@@ -24,6 +24,7 @@ from coord._core.durations import CALL_SECONDS
 from coord._core.error_groups import TRANSIENT
 from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger
+from coord._core.ownership_log import KeyLabel
 from coord._core.process_key import put_process_key
 from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
 from coord.ops import Txn
@@ -200,7 +201,7 @@ class Keeper:
         owner: object = None,
         shared: bool = False,
         checked: bool = True,
-        label: str = "",
+        label: KeyLabel | None = None,
     ) -> Declaration:
         """Maintain `key` = `value` under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 

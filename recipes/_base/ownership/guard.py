@@ -217,9 +217,12 @@ class GuardBase(Checked):
     def _label(self) -> str:
         return f"{self._kind.lower()} {self.name!r}"
 
+    def _log_facts(self) -> dict[str, object]:
+        return {"kind": self._kind.lower(), "name": self.name, "fence": self.fence}
+
     def _log_loss(self, cause: str) -> None:
         if _logged_losses.setdefault(self._hold, token := object()) is token:
-            log_loss(self._label, cause)
+            log_loss(self._label, cause, **self._log_facts())
 
     def _loss(self) -> LeaseLost:
         text = f"{self._label} was lost: {self.cause}"

@@ -14,6 +14,7 @@ from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.logs import describe_error
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
+from coord._core.ownership_log import KeyLabel
 from coord._core.validation import check_int
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Put, Txn
@@ -42,7 +43,7 @@ class Reporter(EphemeralBase[ProgressPart]):
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
     def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
-        super().__init__(client, part, f"the progress of {part.job!r}", ttl)
+        super().__init__(client, part, KeyLabel("progress", part.job), ttl)
         self._wall = wall
         self._start(scoped=True)
 

@@ -11,6 +11,7 @@ from typing import Final
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
+from coord._core.ownership_log import KeyLabel
 from coord._core.validation import check_int
 from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient
@@ -114,7 +115,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
             CallTimeout: On entering the block, if the server does not respond in time.
         """
         member = new_member(self.name, metadata, id)
-        return Membership(self._client, member, f"the membership of {self.name!r}", ttl, timeout)
+        return Membership(self._client, member, KeyLabel("membership", self.name), ttl, timeout)
 
     def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.

@@ -13,6 +13,7 @@ from coord._core.callables import check_callback
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
+from coord._core.ownership_log import KeyLabel
 from coord.errors import ClosedError, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import Background, RecipeClient
@@ -100,7 +101,7 @@ class Registration(Ephemeral[Instance]):
             check_callback(check, [])
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
-        super().__init__(client, instance, f"the registration of {service!r}", ttl, timeout)
+        super().__init__(client, instance, KeyLabel("registration", service), ttl, timeout)
 
     @property
     def instance(self) -> Instance:

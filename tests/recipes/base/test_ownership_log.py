@@ -66,6 +66,12 @@ def logged(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> li
     return [each.getMessage() for each in caplog.records if each.levelno == level and "'x" in each.getMessage()]
 
 
+def fields(caplog: pytest.LogCaptureFixture) -> list[dict[str, object]]:
+    log_queue.flush(PATIENCE)
+    records = [vars(each) for each in caplog.records if "'x" in each.getMessage()]
+    return [{name.removeprefix("coord_"): each[name] for name in each if name.startswith("coord_")} for each in records]
+
+
 def run_for(client: DirectBackend, seconds: int) -> None:
     for _ in range(seconds):
         client.sandbox.clock.advance(1)
@@ -94,6 +100,7 @@ def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureF
     run_for(client, 60)
     (warning,) = logged(caplog)
     assert f" was lost: {CAUSES[fault]} (" in warning
+    assert fields(caplog)[-1].items() >= {"event": "lost", "cause": CAUSES[fault]}.items()
     owner.close() if kind == "registration" else owner.release()
     assert logged(caplog) == [warning]
 
@@ -103,6 +110,21 @@ def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: p
     inject(client, "deletion")
     assert not held.release()
     assert logged(caplog) == ["lock 'x' was lost: revoked (its key was deleted)"]
+    assert fields(caplog) == [{"event": "lost", "kind": "lock", "name": "x", "fence": held.fence, "cause": "revoked"}]
+
+
+def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    queue = coord.Queue(client, "x", max_attempts=2, backoff=0)
+    job_id = queue.put("secret")
+    for _ in range(2):
+        with suppress(KeyError), queue.take() as taken:
+            raise KeyError(taken.item)
+    common = {"queue": "x", "job": job_id, "error": "KeyError"}
+    assert fields(caplog) == [{"event": "failed", "attempt": 1, **common}, {"event": "dead", "attempt": 2, **common}]
+    lost = job(client, None)
+    inject(client, "outage")
+    lost.release()
+    assert fields(caplog)[2].items() >= {"event": "lost", "queue": "x", "job": lost.id, "attempt": 1}.items()
 
 
 def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -113,6 +135,7 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
             run_for(client, 20)
     assert len(logged(caplog)) == 2
     assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
+    assert fields(caplog)[-1] == {"event": "restored", "kind": "registration", "name": "x"}
 
 
 @pytest.mark.slow
@@ -180,11 +203,12 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     assert len(locks) == BURST_LIMIT
     assert leadership.startswith("leadership 'x' was lost")
     assert summary.startswith(f"{1000 - BURST_LIMIT} similar messages were omitted")
+    assert fields(caplog)[-1]["omitted"] == 1000 - BURST_LIMIT
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*_: object) -> None:
+    def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(log_queue, "add", interrupt)
