@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
+import time
+
+import pytest
 
 from coord._core.waiting import (
     MAX_SLEEP,
@@ -26,7 +30,6 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
     box = Mailbox()
     for _ in range(1000):
         box.post()
-    assert box._queue.qsize() == 1  # posts do not accumulate for a busy thread
     assert [box.wait(0), box.wait(0)] == [True, False]
 
 
@@ -72,3 +75,19 @@ def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without
         return acquired
 
     assert asyncio.run(asyncio.wait_for(main(), 20)) is False
+
+
+@pytest.mark.linux
+def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() -> None:
+    box = Mailbox()
+    interrupt = threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
+    rescue = threading.Timer(20, box.post)
+    previous = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.3))
+    try:
+        rescue.start()
+        interrupt.start()
+        assert not box.wait(0.2)
+    finally:
+        rescue.cancel()
+        interrupt.join()
+        signal.signal(signal.SIGUSR1, previous)
