@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-import time
 
 import pytest
 
@@ -82,7 +81,7 @@ def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() ->
     box = Mailbox()
     interrupt = threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
     rescue = threading.Timer(20, box.post)
-    previous = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.3))
+    previous = signal.signal(signal.SIGUSR1, lambda *_: threading.Event().wait(0.3))
     try:
         rescue.start()
         interrupt.start()
