@@ -1,4 +1,4 @@
-"""Situations 60 to 74: conflicting logs, and responses that are delayed or lost."""
+"""Conflicting logs, and responses that are delayed or lost."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def terms_of(log):
         (64, [2, 2, 2, 2], [1, 1, 1], (3, 1), (0, 0)),
     ],
 )
-def test_s060_s061_s062_s063_s064_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe):
+def test_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe):
     """The first probe is at the leader's last inherited entry. `hint` is the response, `probe` the next probe."""
     ahead = Member(1, log=leader, term=max(leader + follower))
     behind = Member(2, log=follower, term=max(follower))
@@ -66,7 +66,7 @@ def test_a_replaced_tail_is_not_read_from_disk():
     assert [(m.reject, m.index, m.hint) for m in answers] == [(True, 2, 0)]
 
 
-def test_s065_a_delayed_append_reaches_a_follower_that_compacted():
+def test_a_delayed_append_reaches_a_follower_that_compacted():
     follower = Member(2, log=[1, 1, 1, 1], commit=0)
     follower.storage.create_snapshot(3, ConfState((1, 2, 3)))
     follower.storage.compact(3)
@@ -81,12 +81,12 @@ def test_s065_a_delayed_append_reaches_a_follower_that_compacted():
 
 
 @pytest.mark.parametrize(("index", "term", "found"), [(5, 6, 5), (5, 5, 5), (5, 4, 2), (5, 2, 2), (5, 1, 0), (1, 2, 1)])
-def test_s066_the_last_entry_that_may_match(index, term, found):
+def test_the_last_entry_that_may_match(index, term, found):
     assert log_of(2, 2, 5, 5, 5).find_conflict(index, term)[0] == found
 
 
 @pytest.mark.parametrize(("index", "term", "found"), [(14, 3, 12), (14, 2, 9), (9, 2, 9), (14, 4, 14), (12, 3, 12)])
-def test_s066_no_match_in_the_compacted_part(index, term, found):
+def test_no_match_in_the_compacted_part(index, term, found):
     storage = stored(ConfState(), [*[3] * 10, 3, 3, 4, 4, 4])
     storage.compact(10)
     assert Log(storage, 1).find_conflict(index, term)[0] == found
@@ -101,7 +101,7 @@ def test_s066_no_match_in_the_compacted_part(index, term, found):
         (0, False, 0, 4, 1, 0, ProgressState.REPLICATE),
     ],
 )
-def test_s067_responses_update_the_progress(index, reject, match, next_index, sent, committed, flow):
+def test_responses_update_the_progress(index, reject, match, next_index, sent, committed, flow):
     """n1 leads with three entries of its term, and probes both followers from entry 3."""
     member = Member().lead()
     member.propose()
@@ -113,7 +113,7 @@ def test_s067_responses_update_the_progress(index, reject, match, next_index, se
     assert (peer.match, peer.next, len(out), member.commit, peer.state) == (match, next_index, sent, committed, flow)
 
 
-def test_s067_an_outdated_response_ends_no_probe():
+def test_an_outdated_response_ends_no_probe():
     member = Member(log=[1, 1], term=1).lead()
     member.ack(2)
     member.node.report_unreachable(2)
@@ -123,7 +123,7 @@ def test_s067_an_outdated_response_ends_no_probe():
     assert member.peer(2).state is ProgressState.REPLICATE
 
 
-def test_s068_reordered_appends():
+def test_logs_converge_after_reordered_appends():
     leader, follower = Member(1, (1, 2)).lead(), Member(2, (1, 2))
     follower.follow(1, 1)
     leader.ack(2, 0)
@@ -137,7 +137,7 @@ def test_s068_reordered_appends():
     assert (follower.log(), leader.commit) == (leader.log(), 4)
 
 
-def test_s069_a_heartbeat_response_triggers_missing_entries():
+def test_a_heartbeat_response_triggers_missing_entries():
     member = Member(log=[1, 1], term=1).lead()
     for _ in range(2):
         assert len(of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))) == 1
@@ -145,7 +145,7 @@ def test_s069_a_heartbeat_response_triggers_missing_entries():
     assert of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2)) == []
 
 
-def test_s070_a_heartbeat_commits_no_more_than_the_peer_has():
+def test_a_heartbeat_commits_no_more_than_the_peer_has():
     member = Member(log=[1, 1], term=1).lead()
     member.ack(2)
     member.ack(3, 1)
@@ -156,7 +156,7 @@ def test_s070_a_heartbeat_commits_no_more_than_the_peer_has():
     assert follower.commit == 2
 
 
-def test_s071_replication_resumes_after_a_peer_was_unreachable():
+def test_replication_resumes_after_a_peer_was_unreachable():
     group = Group.of(3)
     group.campaign(1)
     group[1].node.report_unreachable(2)
@@ -181,7 +181,7 @@ def test_a_probed_peer_is_sent_the_commit_index_again():
     assert [(m.index, m.commit) for m in of(Kind.APP, member.propose()) if m.to == 2] == [(1, 2)]
 
 
-def test_s072_lost_responses_delay_a_commit():
+def test_lost_responses_delay_a_commit():
     """A follower learns of the commit one heartbeat and one and a half round trips later."""
     group = Group.of(2)
     group.campaign(1)
@@ -192,7 +192,7 @@ def test_s072_lost_responses_delay_a_commit():
     group.seen.clear()
     group.tick(1)
     said = [(m.kind, m.commit) for m in group.seen]
-    assert said[0] == (Kind.HEARTBEAT, 1), "no more than the leader knows the follower to have"
+    assert said[0] == (Kind.HEARTBEAT, 1), "the commit index must not exceed the follower's match index"
     assert said[1:] == [
         (Kind.HEARTBEAT_RESP, 0),
         (Kind.APP, 1),
@@ -203,7 +203,7 @@ def test_s072_lost_responses_delay_a_commit():
     assert [member.commit for member in group] == [2, 2]
 
 
-def test_s073_the_leader_counts_its_own_log_late():
+def test_the_leader_counts_its_own_log_late():
     member = Member()
     member.lead().ack(2)
     member.node.propose(b"lost")
@@ -213,7 +213,7 @@ def test_s073_the_leader_counts_its_own_log_late():
     assert (member.role, member.commit, member.peer(1).match) == (FOLLOWER, 1, 0)
 
 
-def test_s073_overwritten_entries_are_not_counted():
+def test_overwritten_entries_are_not_counted():
     member = Member().lead()
     member.node.propose(b"lost")
     writing = member.take()
@@ -226,7 +226,7 @@ def test_s073_overwritten_entries_are_not_counted():
     assert (member.role, member.terms, member.peer(1).match) == (LEADER, [2, 2, 3], 3)
 
 
-def test_s074_followers_can_commit_without_the_leaders_disk():
+def test_followers_can_commit_without_the_leaders_disk():
     member = Member().lead()
     member.node.propose(b"some")
     member.take()
@@ -234,4 +234,4 @@ def test_s074_followers_can_commit_without_the_leaders_disk():
     assert member.commit == 1, "one of three has entry 2 durably"
     member.tell(Kind.APP_RESP, 3, index=2)
     assert member.commit == 2
-    assert member.core.log.max_appliable_index() < 2, "and yet it hands out only what its own disk has"
+    assert member.core.log.max_appliable_index() < 2, "the leader must not apply entries that it has not synced"

@@ -1,4 +1,4 @@
-"""Situations 1 to 34: elections and terms.
+"""Elections and terms.
 
 Members are n1, n2, …; a log is written as the terms of its entries from index 1 on.
 """
@@ -44,32 +44,32 @@ def in_role(role: object, **settings: Any) -> Member:
     return member
 
 
-def test_s001_a_new_member_is_a_follower_without_leader():
+def test_a_new_member_is_a_follower_without_leader():
     member = Member()
     assert (member.role, member.term, member.node.leader, member.node.has_ready()) == (FOLLOWER, 0, 0, False)
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE, LEADER])
-def test_s002_a_message_of_a_later_term_makes_a_follower(role):
+def test_a_message_of_a_later_term_makes_a_follower(role):
     member = in_role(role)
     member.hear(Kind.APP, 2, 2)
     assert (member.role, member.term) == (FOLLOWER, 2)
 
 
-def test_s003_a_message_of_an_earlier_term_is_ignored():
+def test_a_message_of_an_earlier_term_is_ignored():
     member = Member().follow(2, 2)
     assert member.hear(Kind.APP, 3, 1, entries=entries(1, 1)) == []
     assert (member.node.leader, member.terms) == (2, [])
 
 
-def test_s004_a_leader_sends_heartbeats():
+def test_a_leader_sends_heartbeats():
     member = Member().lead()
     heartbeats = of(Kind.HEARTBEAT, member.tick())
     assert [(m.to, m.index, m.log_term, m.entries) for m in heartbeats] == [(2, 0, 0, []), (3, 0, 0, [])]
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
-def test_s005_a_member_without_a_leader_campaigns(role):
+def test_a_member_without_a_leader_campaigns(role):
     member = in_role(role, log=[1], randrange=lambda n: n - 1)
     before = member.term
     votes = of(Kind.VOTE, member.tick(2 * E - 1))
@@ -92,7 +92,7 @@ def test_s005_a_member_without_a_leader_campaigns(role):
         (5, 0, 2, CANDIDATE),
     ],
 )
-def test_s006_a_majority_decides_an_election(size, granted, rejected, role):
+def test_a_majority_decides_an_election(size, granted, rejected, role):
     member = Member(voters=range(1, size + 1))
     member.node.campaign()
     member.work()
@@ -104,7 +104,7 @@ def test_s006_a_majority_decides_an_election(size, granted, rejected, role):
 @pytest.mark.parametrize(
     ("voted", "asks", "granted"), [(0, 2, True), (0, 3, True), (2, 2, True), (3, 3, True), (2, 3, False), (3, 2, False)]
 )
-def test_s007_one_vote_per_term(voted, asks, granted):
+def test_one_vote_per_term(voted, asks, granted):
     member = Member(term=1, vote=voted)
     (answer,) = member.hear(Kind.VOTE, asks, 1)
     assert (answer.kind, answer.to, answer.term, answer.reject) == (Kind.VOTE_RESP, asks, 1, not granted)
@@ -112,14 +112,14 @@ def test_s007_one_vote_per_term(voted, asks, granted):
 
 
 @pytest.mark.parametrize("later", [0, 1])
-def test_s008_a_candidate_follows_the_winner(later):
+def test_a_candidate_follows_the_winner(later):
     member = in_role(CANDIDATE)
     member.hear(Kind.APP, 2, 1 + later)
     assert (member.role, member.term, member.node.leader) == (FOLLOWER, 1 + later, 2)
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
-def test_s009_election_timeouts_are_random(role):
+def test_election_timeouts_are_random(role):
     member, seen = Member(randrange=random.Random(1).randrange), set()
     for term in range(1, 500):
         if role is FOLLOWER:
@@ -131,7 +131,7 @@ def test_s009_election_timeouts_are_random(role):
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
-def test_s010_simultaneous_campaigns_are_rare(role):
+def test_simultaneous_campaigns_are_rare(role):
     draw = random.Random(2).randrange
     members = [Member(member, range(1, 6), randrange=draw) for member in range(1, 6)]
     together = 0
@@ -160,7 +160,7 @@ def test_s010_simultaneous_campaigns_are_rare(role):
         ([2, 2], 1, 1, False),
     ],
 )
-def test_s011_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
+def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
     member = Member(log=log)
     (answer,) = member.hear(Kind.VOTE, 2, 3, log_term=term, index=index)
     assert answer.reject is not granted
@@ -170,7 +170,7 @@ def test_s011_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
 @pytest.mark.parametrize("term", range(4))
 @pytest.mark.parametrize("index", range(4))
 @pytest.mark.parametrize("voted", [0, 2, 3])
-def test_s012_votes_compare_logs(kind, term, index, voted):
+def test_votes_compare_logs(kind, term, index, voted):
     """The voter's log is [2, 2]. It may have voted for the sender n2 or for n3."""
     member = Member(log=[2, 2], term=3, vote=voted)
     (answer,) = member.hear(kind, 2, 3, log_term=term, index=index)
@@ -179,7 +179,7 @@ def test_s012_votes_compare_logs(kind, term, index, voted):
 
 
 @pytest.mark.parametrize("log", [[1], [1, 2]])
-def test_s013_a_vote_request_contains_the_last_entry(log):
+def test_a_vote_request_contains_the_last_entry(log):
     member = Member()
     member.hear(Kind.APP, 2, log[-1], entries=entries(1, *log))
     votes = of(Kind.VOTE, member.tick(2 * E - 1))
@@ -192,7 +192,7 @@ def test_s013_a_vote_request_contains_the_last_entry(log):
 @pytest.mark.parametrize(
     ("size", "silent", "wins"), [(3, 0, True), (3, 1, True), (3, 2, False), (4, 2, False), (5, 2, True)]
 )
-def test_s014_silent_members(size, silent, wins, pre_vote):
+def test_an_election_needs_responses_from_a_majority(size, silent, wins, pre_vote):
     group = Group.of(size, pre_vote=pre_vote)
     for member in range(2, 2 + silent):
         group.isolate(member)
@@ -202,7 +202,7 @@ def test_s014_silent_members(size, silent, wins, pre_vote):
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s015_every_member_can_lead(pre_vote):
+def test_every_member_can_lead(pre_vote):
     group = Group.of(3, pre_vote=pre_vote)
     for turn in range(9):
         leader = turn % 3 + 1
@@ -211,7 +211,7 @@ def test_s015_every_member_can_lead(pre_vote):
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s016_newer_uncommitted_entries_are_replaced(pre_vote):
+def test_newer_uncommitted_entries_are_replaced(pre_vote):
     """n3 led term 2 with the votes of n4 and n5, and replicated its entry to no other member."""
     ids = range(1, 6)
     group = Group(
@@ -231,7 +231,7 @@ def test_s016_newer_uncommitted_entries_are_replaced(pre_vote):
 @pytest.mark.parametrize("role", [FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER])
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
 @pytest.mark.parametrize("good", [False, True])
-def test_s017_votes_do_not_depend_on_the_role(role, kind, good):
+def test_votes_do_not_depend_on_the_role(role, kind, good):
     member = in_role(role, log=[1])
     before = (member.role, member.term, member.core.vote, member.node.leader)
     term = member.term + 1
@@ -255,18 +255,18 @@ def duel(pre_vote):
     return group
 
 
-def test_s018_competing_candidates():
+def test_a_candidate_with_a_stale_log_deposes_the_leader_but_loses():
     group = duel(pre_vote=False)
     assert (group.roles(), group.terms()) == ([FOLLOWER] * 3, [2] * 3)
     assert group.logs() == [[1], [1], []]
 
 
-def test_s019_competing_pre_candidates():
+def test_a_pre_candidate_with_a_stale_log_does_not_depose_the_leader():
     group = duel(pre_vote=True)
     assert (group.roles(), group.terms()) == ([LEADER, FOLLOWER, FOLLOWER], [1] * 3)
 
 
-def test_s020_a_candidate_concedes():
+def test_a_candidate_concedes():
     group = Group.of(3)
     group.isolate(1)
     group.campaign(1)
@@ -280,14 +280,14 @@ def test_s020_a_candidate_concedes():
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s021_a_sole_member_becomes_leader_immediately(pre_vote):
+def test_a_sole_member_becomes_leader_immediately(pre_vote):
     member = Member(voters=(1,), pre_vote=pre_vote)
     member.node.campaign()
     member.work()
     assert (member.role, member.term, member.commit) == (LEADER, 1, 1)
 
 
-def test_s022_delayed_messages_of_former_leaders():
+def test_delayed_messages_of_former_leaders_are_ignored():
     group = Group.of(3)
     for leader in (1, 2, 1):
         group.campaign(leader)
@@ -296,7 +296,7 @@ def test_s022_delayed_messages_of_former_leaders():
     assert group.logs() == [[1, 2, 3, 3]] * 3
 
 
-def test_s023_split_pre_candidates():
+def test_a_split_vote_with_pre_vote_is_decided_in_the_next_term():
     group = Group.of(3, pre_vote=True, term=1)
     group.campaign(1)
     group.isolate(1)
@@ -308,7 +308,7 @@ def test_s023_split_pre_candidates():
     assert [(m.role, m.term) for m in (group[2], group[3])] == [(LEADER, 4), (FOLLOWER, 4)]
 
 
-def test_s024_a_member_with_a_leader_ignores_pre_votes():
+def test_a_member_with_a_leader_ignores_pre_votes():
     group = Group.of(3, pre_vote=True, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
@@ -318,7 +318,7 @@ def test_s024_a_member_with_a_leader_ignores_pre_votes():
     assert (group[2].role, group[3].role) == (LEADER, FOLLOWER)
 
 
-def test_s025_a_late_own_vote_does_not_count():
+def test_a_late_own_vote_does_not_count():
     member = Member()
     member.node.campaign()
     writing = member.take()
@@ -328,7 +328,7 @@ def test_s025_a_late_own_vote_does_not_count():
     assert (member.role, member.core.tracker.votes) == (FOLLOWER, {})
 
 
-def test_s026_the_own_pre_vote_is_not_a_vote():
+def test_the_own_pre_vote_is_not_a_vote():
     """n1 becomes a candidate while the Ready of its pre-vote is still being processed."""
     member = Member(pre_vote=True)
     member.node.campaign()
@@ -344,7 +344,7 @@ def test_s026_the_own_pre_vote_is_not_a_vote():
 
 
 @pytest.mark.parametrize("kind", [Kind.HEARTBEAT, Kind.APP])
-def test_s027_a_candidate_catches_up_with_the_winner(kind):
+def test_a_candidate_catches_up_with_the_winner(kind):
     group = Group.of(3)
     group.isolate(3)
     group.campaign(1)
@@ -361,7 +361,7 @@ def test_s027_a_candidate_catches_up_with_the_winner(kind):
     assert (group[3].role, group[3].terms) == (FOLLOWER, group[1].terms)
 
 
-def test_s028_no_campaign_before_a_change_is_applied():
+def test_no_campaign_before_a_change_is_applied():
     """With one entry per Ready, the search for the change takes several steps."""
     member = Member(max_committed_size=1)
     log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
@@ -383,7 +383,7 @@ def test_s028_no_campaign_before_a_change_is_applied():
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s029_a_leader_does_not_campaign(pre_vote):
+def test_a_leader_does_not_campaign(pre_vote):
     member = Member(pre_vote=pre_vote).lead()
     member.node.campaign()
     assert (member.role, member.term, member.work()) == (LEADER, 1, [])
@@ -393,14 +393,14 @@ def test_s029_a_leader_does_not_campaign(pre_vote):
     ("voters", "learners", "promotable"),
     [((1,), (), True), ((1, 2, 3), (), True), ((), (), False), ((2, 3), (), False), ((2, 3), (1,), False)],
 )
-def test_s030_only_a_voter_campaigns(voters, learners, promotable):
+def test_only_a_voter_campaigns(voters, learners, promotable):
     member = Member(voters=voters, learners=learners)
     member.tick(3 * E)
     assert member.core.promotable is promotable
     assert (member.role is FOLLOWER) is not promotable
 
 
-def test_s031_a_learner_does_not_campaign():
+def test_a_learner_does_not_campaign():
     member = Member(2, voters=(1,), learners=(2,))
     member.tick(3 * E)
     member.hear(Kind.TIMEOUT_NOW, 1, 1)
@@ -412,13 +412,13 @@ def test_s031_a_learner_does_not_campaign():
     assert member.role is LEADER
 
 
-def test_s032_a_learner_votes():
+def test_a_learner_votes():
     member = Member(2, voters=(1,), learners=(2,))
     (answer,) = member.hear(Kind.VOTE, 1, 2)
     assert (answer.reject, member.core.vote, member.storage.hard_state.vote) == (False, 1, 1)
 
 
-def test_s033_a_learner_votes_before_it_knows_of_its_promotion():
+def test_a_learner_votes_before_it_knows_of_its_promotion():
     group = Group(*(Member(n, (1, 2), learners=(3,)) for n in (1, 2, 3)))
     group.campaign(1)
     group.isolate(3)
@@ -436,12 +436,12 @@ def test_s033_a_learner_votes_before_it_knows_of_its_promotion():
     ("role", "become"),
     [(FOLLOWER, roles.become_leader), (LEADER, roles.become_pre_candidate), (LEADER, roles.become_candidate)],
 )
-def test_s034_impossible_changes_of_role(role, become):
+def test_impossible_changes_of_role_are_refused(role, become):
     with pytest.raises(InvariantBroken):
         become(in_role(role).core)
 
 
-def test_s034_state_after_each_change_of_role():
+def test_state_after_each_change_of_role():
     core = Member(term=3).core
     roles.become_pre_candidate(core)
     assert (core.term, core.vote, core.leader, core.role) == (3, 0, 0, PRE_CANDIDATE)

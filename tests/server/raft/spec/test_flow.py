@@ -1,4 +1,4 @@
-"""Situations 75 to 84: flow control."""
+"""Flow control."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def replicating(**settings):
 
 
 @pytest.mark.parametrize("answer", [Kind.APP_RESP, Kind.HEARTBEAT_RESP])
-def test_s075_a_probed_peer_gets_one_message_at_a_time(answer):
+def test_a_probed_peer_gets_one_message_at_a_time(answer):
     member = replicating()
     member.node.report_unreachable(2)
     sent = [of(Kind.APP, member.propose()) for _ in range(9)]
@@ -28,24 +28,24 @@ def test_s075_a_probed_peer_gets_one_message_at_a_time(answer):
     assert [len(message.entries) for message in got] == [8 if answer is Kind.APP_RESP else 9]
 
 
-def test_s076_a_window_of_messages():
+def test_a_full_window_blocks_replication():
     member = replicating(max_inflight_messages=256)
     assert [len(of(Kind.APP, member.propose())) for _ in range(257)] == [1] * 256 + [0]
     assert member.peer(2).blocked
 
 
-def test_s077_a_response_frees_the_window():
+def test_a_response_frees_the_window():
     member = replicating(max_inflight_messages=4)
     for _ in range(10):
         member.propose()
     sent = of(Kind.APP, member.ack(2, 3))
-    assert [len(m.entries) for m in sent if m.entries] == [6], "what waited leaves in one message"
+    assert [len(m.entries) for m in sent if m.entries] == [6], "pending entries must be sent in one message"
     assert len(member.peer(2).inflights) == 3
     assert of(Kind.APP, member.ack(2, 2)) == [], "an old answer frees nothing"
     assert len(member.peer(2).inflights) == 3
 
 
-def test_s078_a_heartbeat_response_lets_one_message_through_a_full_window():
+def test_a_heartbeat_response_lets_one_message_through_a_full_window():
     member = replicating(max_inflight_messages=2)
     for _ in range(3):
         member.propose()
@@ -55,7 +55,7 @@ def test_s078_a_heartbeat_response_lets_one_message_through_a_full_window():
         assert of(Kind.APP, member.propose()) == []
 
 
-def test_s079_windows_of_messages_and_bytes():
+def test_the_window_limits_both_messages_and_bytes():
     member = Member(voters=(1, 2), max_inflight_messages=3, max_message_size=2048, max_inflight_size=9000)
     member.node.campaign()
     member.work()
@@ -73,7 +73,7 @@ def test_s079_windows_of_messages_and_bytes():
     assert batches == [[2, 2, 2], [2, 1, 1], [1, 1], [1, 1], [1, 2, 2], [2]]
 
 
-def test_s080_unapplied_proposals_are_limited():
+def test_unapplied_proposals_are_limited():
     member = replicating(max_uncommitted_size=1024 * 8)
     assert [member.node.propose(b"12345678") for _ in range(1025)] == [True] * 1024 + [False]
     assert member.node.propose(b""), "an empty entry is never refused"
@@ -86,7 +86,7 @@ def test_s080_unapplied_proposals_are_limited():
     assert member.core.uncommitted_size == 0
 
 
-def test_s081_the_limit_holds_during_a_partition():
+def test_the_limit_holds_during_a_partition():
     member = replicating(max_uncommitted_size=16 * 4)
     assert sum(member.node.propose(b"1234") for _ in range(1024)) == 16
     member.work()
@@ -99,7 +99,7 @@ def test_s081_the_limit_holds_during_a_partition():
     assert member.core.uncommitted_size == 0
 
 
-def test_s082_inflights():
+def test_inflights_count_messages_and_bytes():
     window = Inflights(4, 100)
     for index in range(1, 4):
         window.add(index, 10)
@@ -110,10 +110,10 @@ def test_s082_inflights():
     assert (len(window), window.size) == (1, 10)
     for index in range(4, 7):
         window.add(index, 10)
-    assert window.full, "four messages"
+    assert window.full, "the limit of four messages is reached"
     window.free_to(5)
     window.add(7, 90)
-    assert (len(window), window.full) == (2, True), "a hundred bytes"
+    assert (len(window), window.full) == (2, True), "the limit of 100 bytes is reached"
     window.reset()
     assert (len(window), window.size, window.full) == (0, 0, False)
     unlimited = Inflights(1)
@@ -122,7 +122,7 @@ def test_s082_inflights():
     assert not unlimited.full
 
 
-def test_s083_a_full_window_and_a_peer_that_needs_compacted_entries():
+def test_a_full_window_and_a_peer_that_needs_compacted_entries():
     member = replicating(max_inflight_messages=2)
     for _ in range(6):
         member.propose()
@@ -136,7 +136,7 @@ def test_s083_a_full_window_and_a_peer_that_needs_compacted_entries():
     assert len(member.peer(2).inflights) == 0
 
 
-def test_s084_committed_entries_are_handed_out_in_batches():
+def test_committed_entries_are_handed_out_in_batches():
     member = Member(voters=(1,), max_committed_size=100)
     member.node.campaign()
     member.work()

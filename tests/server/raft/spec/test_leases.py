@@ -1,4 +1,4 @@
-"""Situations 35 to 45: check-quorum, the leader lease, and pre-vote that only some members use."""
+"""Check-quorum, the leader lease, and pre-vote that only some members use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDID
 
 
 @pytest.mark.parametrize("heard", [True, False])
-def test_s035_a_leader_without_a_quorum_steps_down(heard):
+def test_a_leader_without_a_quorum_steps_down(heard):
     member = Member(check_quorum=True).lead()
     for _ in range(E + 1):
         if heard:
@@ -19,7 +19,7 @@ def test_s035_a_leader_without_a_quorum_steps_down(heard):
     assert (member.role is LEADER) is heard
 
 
-def test_s036_a_member_with_a_leader_does_not_vote():
+def test_a_member_with_a_leader_does_not_vote():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
@@ -32,13 +32,13 @@ def test_s036_a_member_with_a_leader_does_not_vote():
     assert group[3].role is LEADER
 
 
-def test_s037_without_a_leader_votes_are_granted_immediately():
+def test_without_a_leader_votes_are_granted_immediately():
     group = Group.of(3, check_quorum=True)
     group.campaign(3)
     assert group[3].role is LEADER
 
 
-def test_s038_a_member_with_a_later_term_makes_the_leader_step_down():
+def test_a_member_with_a_later_term_makes_the_leader_step_down():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
@@ -49,12 +49,12 @@ def test_s038_a_member_with_a_later_term_makes_the_leader_step_down():
     group.tick(1)
     assert (group[1].role, group[1].term) == (FOLLOWER, 3)
     answers = [m for m in group.seen if m.kind is Kind.APP_RESP and (m.sender, m.term) == (3, 3)]
-    assert answers, "the answer to a heartbeat of an earlier term"
+    assert answers, "a heartbeat of an earlier term must get a response"
     group.campaign(3)
     assert group[3].role is LEADER
 
 
-def test_s039_a_voter_votes_before_it_knows_that_it_is_a_member():
+def test_a_voter_votes_before_it_knows_that_it_is_a_member():
     group = Group(Member(1, (1, 2), check_quorum=True), Member(2, (1,), check_quorum=True))
     group.tick(2, 2 * E)
     group.campaign(1)
@@ -62,7 +62,7 @@ def test_s039_a_voter_votes_before_it_knows_that_it_is_a_member():
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s040_a_disruptive_follower(pre_vote):
+def test_only_pre_vote_keeps_a_follower_from_deposing_the_leader(pre_vote):
     group = Group.of(3, check_quorum=True, pre_vote=pre_vote, term=1)
     group.campaign(1)
     group[3].node.campaign()  # just before the heartbeat
@@ -74,7 +74,7 @@ def test_s040_a_disruptive_follower(pre_vote):
         assert (group[1].role, group.terms()) == (FOLLOWER, [3, 2, 3])
 
 
-def test_s041_a_pre_candidate_of_an_old_term():
+def test_a_pre_candidate_of_an_old_term_does_not_block_an_election():
     group = Group.of(3, check_quorum=True, pre_vote=True)
     group.campaign(2)
     group.isolate(3)
@@ -105,7 +105,7 @@ def migrating():
     return group
 
 
-def test_s042_pre_vote_is_enabled_and_the_leader_stays():
+def test_pre_vote_is_enabled_and_the_leader_stays():
     group = migrating()
     group.campaign(3)
     group.campaign(3)
@@ -118,16 +118,16 @@ def test_s042_pre_vote_is_enabled_and_the_leader_stays():
 
 
 @pytest.mark.parametrize("better", [True, False])
-def test_s043_after_forget_leader_a_member_votes(better):
+def test_after_forget_leader_a_member_votes(better):
     member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(2, 1)
-    assert member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "it hears the leader"
+    assert member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
     member.node.forget_leader()
     assert (member.role, member.term, member.node.leader) == (FOLLOWER, 1, 0)
     (answer,) = of(Kind.PRE_VOTE_RESP, member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
     assert answer.reject is not better
 
 
-def test_s043_forget_leader_is_ignored_by_leaders_and_candidates():
+def test_forget_leader_is_ignored_by_leaders_and_candidates():
     leader = Member().lead()
     leader.node.forget_leader()
     assert (leader.role, leader.node.leader) == (LEADER, 1)
@@ -137,7 +137,7 @@ def test_s043_forget_leader_is_ignored_by_leaders_and_candidates():
     assert candidate.role is CANDIDATE
 
 
-def test_s044_an_isolated_leader_steps_down():
+def test_an_isolated_leader_steps_down():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
@@ -152,7 +152,7 @@ def test_s044_an_isolated_leader_steps_down():
 
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
 @pytest.mark.parametrize("forced", [True, False])
-def test_s045_a_leadership_transfer_ignores_the_lease(kind, forced):
+def test_a_leadership_transfer_ignores_the_lease(kind, forced):
     member = Member(check_quorum=True).follow(2, 1)
     answers = member.hear(kind, 3, 2, context=TRANSFER if forced else b"")
     assert [answer.reject for answer in answers] == ([False] if forced else [])

@@ -1,4 +1,4 @@
-"""Situations 113 to 127: configuration changes."""
+"""Configuration changes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def settled(size, voters=None, **settings):
     return group
 
 
-def test_s113_one_change_at_a_time():
+def test_one_change_at_a_time():
     member = Member().lead()
     member.ack(2)
     assert member.change((ADD, 4))
@@ -45,7 +45,7 @@ def test_s113_one_change_at_a_time():
     assert kinds(member)[3] == CONF_CHANGE
 
 
-def test_s114_a_new_leader_applies_everything_first():
+def test_a_new_leader_applies_everything_first():
     """A configuration change may be among the entries that it inherited."""
     member = Member(log=[1, 1], commit=0).lead()
     assert member.core.pending_change == 2
@@ -75,7 +75,7 @@ def test_s114_a_new_leader_applies_everything_first():
         ((), (), (ADD, 1), ConfState((1,))),
     ],
 )
-def test_s115_single_changes(voters, learners, one, expected):
+def test_a_change_updates_voters_and_learners(voters, learners, one, expected):
     member = Member(voters=voters, learners=learners)
     if expected is None:
         with pytest.raises(ChangeRefused):
@@ -85,7 +85,7 @@ def test_s115_single_changes(voters, learners, one, expected):
         assert sorted(member.core.tracker.progress) == sorted(expected.voters + expected.learners)
 
 
-def test_s116_a_new_member_counts_as_active():
+def test_a_new_member_counts_as_active():
     member = Member(voters=(1,), check_quorum=True).lead()
     member.node.apply_conf_change(change((ADD, 2)))
     for _ in range(2 * E):
@@ -95,10 +95,10 @@ def test_s116_a_new_member_counts_as_active():
     member.tick()
     assert member.role is LEADER
     member.tick(E)
-    assert member.role is FOLLOWER, "it never answered"
+    assert member.role is FOLLOWER, "the leader must step down if the new member never responds"
 
 
-def test_s117_a_smaller_quorum_commits_pending_entries():
+def test_a_smaller_quorum_commits_pending_entries():
     member = Member(voters=(1, 2, 3)).lead()
     member.ack(2)
     member.propose(b"waits")
@@ -118,14 +118,14 @@ def test_s117_a_smaller_quorum_commits_pending_entries():
     assert {m.to: m.commit for m in of(Kind.APP, three.work())}[2] == 2
 
 
-def test_s118_the_same_change_twice():
+def test_a_change_is_idempotent():
     member = Member().lead()
     for _ in range(2):
         assert member.node.apply_conf_change(change((ADD, 4))) == ConfState((1, 2, 3, 4))
 
 
 @pytest.mark.parametrize("steps_down", [False, True])
-def test_s122_a_leader_that_is_removed(steps_down):
+def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
     member = Member(step_down_on_removal=steps_down).lead()
     member.ack(2)
     member.change((REMOVE, 1))
@@ -139,12 +139,12 @@ def test_s122_a_leader_that_is_removed(steps_down):
     assert {m.to for m in of(Kind.HEARTBEAT, member.tick())} == {2, 3}
     assert not member.node.propose(b"dropped")
     member.ack(2, 3)
-    assert member.data() == [], "it does not count itself"
+    assert member.data() == [], "a removed leader must not count itself in the quorum"
     member.ack(3, 3)
     assert member.data() == [b"bar"]
 
 
-def test_s124_a_new_voter_catches_up_with_a_snapshot():
+def test_a_new_voter_catches_up_with_a_snapshot():
     group = settled(2, voters=1)
     group[1].propose()
     group[1].change((ADD, 2))
@@ -162,7 +162,7 @@ def test_s124_a_new_voter_catches_up_with_a_snapshot():
     assert group[1].peer(2).state is ProgressState.REPLICATE
 
 
-def test_s127_without_validation_changes_may_overlap():
+def test_without_validation_changes_may_overlap():
     member = Member(validate_changes=False).lead()
     for id in (4, 5):  # noqa: A001 - named like the field of `Settings`
         member.change((ADD, id))
@@ -193,7 +193,7 @@ def test_an_invalid_change_is_dropped():
 IDS = st.integers(1, 6)
 
 
-def test_s125_a_learner_cannot_be_a_voter():
+def test_a_learner_cannot_be_a_voter():
     with pytest.raises(ChangeRefused):
         Config.from_state(ConfState((1,), (1,)))
 
@@ -208,7 +208,7 @@ VALUES = st.dictionaries(IDS, st.integers(0, 9))
 
 
 @given(st.frozensets(IDS, min_size=1), VALUES)
-def test_s126_quorum_index(voters, values):
+def test_quorum_index(voters, values):
     assert quorum_index(voters, values) == brute_quorum_index(voters, values)
 
 
@@ -225,7 +225,7 @@ def brute_vote_result(voters, votes):
 
 
 @given(st.frozensets(IDS, min_size=1), st.dictionaries(IDS, st.booleans()))
-def test_s126_vote_results(voters, votes):
+def test_vote_results(voters, votes):
     assert vote_result(voters, votes) is brute_vote_result(voters, votes)
 
 

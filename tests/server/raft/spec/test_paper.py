@@ -1,8 +1,8 @@
-"""The Raft paper, section 5: the rules that no numbered situation covers.
+"""The Raft paper, section 5: the rules that no other module covers.
 
 Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Extended Version)".
-Tests say where this core follows etcd instead. The other rules are situations 1 to 13 (sections 5.1, 5.2 and 5.4.1)
-and 46 to 64 (5.3 and 5.4.2).
+Tests say where this core follows etcd instead. The other rules are in `test_elections.py` (sections 5.1, 5.2 and
+5.4.1), and in `test_replication.py` and `test_conflicts.py` (5.3 and 5.4.2).
 `tests/simulation/raft` checks the safety properties of figure 3.
 """
 
@@ -57,10 +57,10 @@ def test_5_2_votes_of_a_majority_for_the_same_term_win():
     assert member.term == 2
     member.hear(Kind.VOTE_RESP, 2, 1)
     member.hear(Kind.VOTE_RESP, 3, 1)
-    assert member.role is CANDIDATE, "votes for the term before"
+    assert member.role is CANDIDATE, "votes of an earlier term must not count"
     member.hear(Kind.VOTE_RESP, 4)
     member.hear(Kind.VOTE_RESP, 4)
-    assert member.role is CANDIDATE, "one vote for each"
+    assert member.role is CANDIDATE, "a duplicate vote must not count"
     member.hear(Kind.VOTE_RESP, 5)
     assert member.role is LEADER
 
@@ -86,7 +86,7 @@ def test_5_3_the_leader_appends_then_replicates_in_parallel():
     group[1].node.propose(b"x")
     ready = group[1].take()
     assert [one.data for one in ready.entries] == [b"x"]
-    assert [(m.kind, m.to) for m in ready.messages] == [(Kind.APP, 2), (Kind.APP, 3)], "beside its own disk"
+    assert [(m.kind, m.to) for m in ready.messages] == [(Kind.APP, 2), (Kind.APP, 3)], "sent before the leader's sync"
 
 
 def test_5_3_the_commit_index_travels_with_later_messages():
@@ -95,7 +95,7 @@ def test_5_3_the_commit_index_travels_with_later_messages():
     group.propose(1, b"x")
     assert group[2].commit == 1
     group.tick(1)
-    assert group[2].commit == 2, "by the heartbeat"
+    assert group[2].commit == 2, "the heartbeat must carry the commit index"
 
 
 # 5.4 Safety
@@ -117,7 +117,7 @@ def test_5_4_2_figure_8():
     group.isolate(1)
     group[5].core.term = group[1].term
     group.campaign(5)
-    assert (group[5].role, group[2].terms[:2]) == (LEADER, [1, 3]), "(d): and now it is gone"
+    assert (group[5].role, group[2].terms[:2]) == (LEADER, [1, 3]), "(d): the uncommitted entry is overwritten"
 
 
 # 5.5, 5.6

@@ -1,4 +1,4 @@
-"""The Raft paper, sections 6 and 7: the rules that situations 36, 85 to 96 and 113 to 127 do not cover."""
+"""The Raft paper, sections 6 and 7: the rules that the tests of leases, snapshots and membership do not cover."""
 
 from __future__ import annotations
 

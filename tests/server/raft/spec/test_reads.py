@@ -1,4 +1,4 @@
-"""Situations 97 to 104: read index."""
+"""Read index."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def reading(group, rounds=2):
 
 
 @pytest.mark.parametrize("learner", [False, True])
-def test_s097_s098_reads_at_every_member(learner):
+def test_reads_at_every_member(learner):
     voters, learners = ((1, 2), (3,)) if learner else ((1, 2, 3), ())
     group = Group(*(Member(n, voters, learners=learners) for n in (1, 2, 3)))
     group.campaign(1)
@@ -36,7 +36,7 @@ def test_s097_s098_reads_at_every_member(learner):
         assert group[reader].reads == [state for where, state in expected if where == reader]
 
 
-def test_s098_a_learner_confirms_nothing():
+def test_a_learner_confirms_nothing():
     member = Member(voters=(1, 2), learners=(3,)).lead()
     member.ack(2)
     member.node.read_index(b"t")
@@ -48,7 +48,7 @@ def test_s098_a_learner_confirms_nothing():
 
 
 @pytest.mark.parametrize("voters", [(1, 2, 3), (1,)])
-def test_s100_a_new_leader_answers_after_its_first_commit(voters):
+def test_a_new_leader_answers_after_its_first_commit(voters):
     member = Member(voters=voters, log=[1, 1, 1], commit=1)
     member.node.campaign()
     member.finish(member.take())
@@ -68,7 +68,7 @@ def test_s100_a_new_leader_answers_after_its_first_commit(voters):
     assert member.node.local_read_index() == (4 if len(voters) == 1 else -1)
 
 
-def test_s101_no_answered_read_is_kept():
+def test_no_answered_read_is_kept():
     group = Group.of(3)
     group.campaign(1)
     for number in range(5):
@@ -79,7 +79,7 @@ def test_s101_no_answered_read_is_kept():
     assert len(group[1].reads) == 5
 
 
-def test_s101_simultaneous_reads_share_a_round():
+def test_simultaneous_reads_share_a_round():
     member = Member().lead()
     member.ack(2)
     for number in range(5):
@@ -90,7 +90,7 @@ def test_s101_simultaneous_reads_share_a_round():
     assert [state.token for state in member.reads] == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_s101_a_response_confirms_all_earlier_rounds():
+def test_a_response_confirms_all_earlier_rounds():
     member = Member().lead()
     member.ack(2)
     contexts = []
@@ -102,7 +102,7 @@ def test_s101_a_response_confirms_all_earlier_rounds():
     assert {m.context for m in of(Kind.HEARTBEAT, member.tick())} == {contexts[2]}, "asked again with each heartbeat"
 
 
-def test_s102_a_response_to_an_earlier_round_confirms_no_later_read():
+def test_a_response_to_an_earlier_round_confirms_no_later_read():
     """While n1 was paused, n2 became leader and committed more. A read that reuses a token must not be served."""
     group = Group.of(3)
     group.campaign(1)
@@ -122,10 +122,10 @@ def test_s102_a_response_to_an_earlier_round_confirms_no_later_read():
     for message in late:
         group[1].node.step(message)
     group.settle()
-    assert group[1].reads == [ReadState(b"same", asked_at)], "the first read alone, asked before n2 committed anything"
+    assert group[1].reads == [ReadState(b"same", asked_at)], "only the first read may be confirmed"
 
 
-def test_s102_an_unknown_round_number_confirms_nothing():
+def test_an_unknown_round_number_confirms_nothing():
     """It may predate a restart of the member."""
     member = Member().lead()
     member.ack(2)
@@ -135,7 +135,7 @@ def test_s102_an_unknown_round_number_confirms_nothing():
     assert member.reads == []
 
 
-def test_s102_reordered_responses():
+def test_a_delayed_response_does_not_override_a_later_one():
     """A delayed response to an early round does not override a later one. Two of four other members are needed."""
     member = Member(voters=range(1, 6)).lead()
     for peer in (2, 3):
@@ -150,7 +150,7 @@ def test_s102_reordered_responses():
     assert [state.token for state in member.reads] == [b"1", b"2"]
 
 
-def test_s102_rounds_are_numbered_across_terms():
+def test_rounds_are_numbered_across_terms():
     group = Group.of(3)
     contexts = set()
     for leader in (1, 2, 1):
@@ -161,13 +161,13 @@ def test_s102_rounds_are_numbered_across_terms():
     assert len(contexts) == 3
 
 
-def test_s103_a_former_leader_forwards_reads():
+def test_a_former_leader_forwards_reads():
     member = Member(1).follow(2, 2)
     (passed,) = member.hear(Kind.READ_INDEX, 3, 0, context=b"t")
     assert (passed.kind, passed.to, passed.sender, passed.term, passed.context) == (Kind.READ_INDEX, 2, 3, 0, b"t")
 
 
-def test_s103_the_response_goes_to_the_reader():
+def test_the_response_goes_to_the_reader():
     member = Member().lead()
     member.ack(2)
     member.node.step(Message(Kind.READ_INDEX, 1, 3, context=b"t"))
@@ -176,7 +176,7 @@ def test_s103_the_response_goes_to_the_reader():
     assert (answer.to, answer.index, answer.context) == (3, 1, b"t")
 
 
-def test_s104_without_a_leader_a_read_is_dropped():
+def test_without_a_leader_a_read_is_dropped():
     member = Member()
     assert (member.node.read_index(b"t"), member.role, member.work()) == (False, FOLLOWER, [])
 

@@ -1,9 +1,6 @@
-"""Situations 128 to 130: the contents of a Ready. Also checks that there is a test for each situation."""
+"""The contents of a Ready."""
 
 from __future__ import annotations
-
-import re
-from pathlib import Path
 
 import pytest
 
@@ -19,7 +16,7 @@ from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
     ("what", "must_sync"),
     [("entries", True), ("term", True), ("vote", True), ("commit", False), ("leader", False), ("message", False)],
 )
-def test_s128_must_sync(what, must_sync):
+def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
     member = Member(log=[1, 1], term=1)
     if what == "entries":
         member.tell(Kind.APP, 2, 1, index=2, log_term=1, entries=entries(3, 1))
@@ -41,7 +38,7 @@ def test_s128_must_sync(what, must_sync):
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_s129_a_restart_hands_out_committed_entries(snapshot):
+def test_a_restart_hands_out_committed_entries(snapshot):
     if snapshot:
         storage = MemoryStorage()
         storage.install(SnapshotMetadata(2, 1, ConfState((1, 2, 3))))
@@ -57,7 +54,7 @@ def test_s129_a_restart_hands_out_committed_entries(snapshot):
     assert not member.node.has_ready()
 
 
-def test_s129_a_restart_continues_after_the_applied_entries():
+def test_a_restart_continues_after_the_applied_entries():
     """Applied entries were committed, even if the commit index on disk is older. It is not always synced."""
     member = Member(log=[1, 1, 1, 1], commit=1)
     member.start(applied=3)
@@ -66,21 +63,13 @@ def test_s129_a_restart_continues_after_the_applied_entries():
         member.start(applied=5)
 
 
-def test_s130_entries_are_replaced_while_they_are_written():
+def test_entries_are_replaced_while_they_are_written():
     member = Member().follow(2, 2)
     member.tell(Kind.APP, 2, 2, entries=entries(1, 2, 2))
     writing = member.take()
     member.tell(Kind.APP, 3, 3, entries=entries(1, 3, 3))
     member.finish(writing)
     assert (member.core.log.stable_index, [entry.term for entry in member.take().entries]) == (0, [3, 3])
-
-
-def test_every_situation_has_a_test():
-    """There are 130 situations. Each test's name lists the numbers it covers."""
-    texts = [path.read_text() for path in Path(__file__).parent.glob("test_*.py")]
-    names = [name for text in texts for name in re.findall(r"def (test_s\d\w*)", text)]
-    shown = {int(number) for name in names for number in re.findall(r"_s(\d{3})(?=_)", name)}
-    assert shown == set(range(1, 131)) - {99, 119, 120, 121, 123}  # lease reads and joint consensus are not implemented
 
 
 def test_one_ready_at_a_time():

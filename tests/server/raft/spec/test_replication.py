@@ -1,4 +1,4 @@
-"""Situations 46 to 59: replication and commit."""
+"""Replication and commit."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def terms_of(log):
     return [entry.term for entry in log.entries(log.first_index, log.last_index + 1, 1 << 60)]
 
 
-def test_s046_a_proposal_goes_to_every_peer():
+def test_a_proposal_goes_to_every_peer():
     member = Member().lead()
     for peer in (2, 3):
         member.ack(peer)
@@ -38,7 +38,7 @@ def test_s046_a_proposal_goes_to_every_peer():
 @pytest.mark.parametrize(
     ("size", "acks", "commits"), [(1, 0, True), (3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True), (5, 4, True)]
 )
-def test_s047_a_majority_commits(size, acks, commits):
+def test_a_majority_commits(size, acks, commits):
     member = Member(voters=range(1, size + 1)).lead()
     for peer in range(2, size + 1):
         member.ack(peer)
@@ -51,7 +51,7 @@ def test_s047_a_majority_commits(size, acks, commits):
         assert {m.commit for m in of(Kind.APP, sent)} == {before + 1}
 
 
-def test_s047_the_leader_counts_itself_when_its_disk_has_the_entry():
+def test_the_leader_counts_itself_when_its_disk_has_the_entry():
     member = Member().lead()
     member.ack(2)
     member.node.propose(b"some")
@@ -64,7 +64,7 @@ def test_s047_the_leader_counts_itself_when_its_disk_has_the_entry():
 
 
 @pytest.mark.parametrize("log", [[], [2], [1, 2], [1]])
-def test_s048_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
+def test_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
     member = Member(log=log, term=2).lead()
     assert member.term == 3
     member.propose(b"some")
@@ -74,7 +74,7 @@ def test_s048_inherited_entries_are_committed_with_the_first_entry_of_the_term(l
 
 
 @pytest.mark.parametrize(("count", "commit"), [(1, 1), (2, 2), (2, 1), (1, 2)])
-def test_s049_a_follower_commits_what_it_has(count, commit):
+def test_a_follower_commits_what_it_has(count, commit):
     member = Member()
     batch = entries(1, *[1] * count, data=b"x")
     member.hear(Kind.APP, 2, 1, entries=batch, commit=commit)
@@ -91,7 +91,7 @@ def test_s049_a_follower_commits_what_it_has(count, commit):
         (3, 3, (True, 3, 2, 2)),
     ],
 )
-def test_s050_a_follower_checks_the_entry_before(term, index, answer):
+def test_a_follower_checks_the_entry_before(term, index, answer):
     member = Member(log=[1, 2], commit=1)
     (got,) = member.hear(Kind.APP, 2, 2, index=index, log_term=term)
     assert (got.reject, got.index, got.hint, got.log_term) == answer
@@ -106,7 +106,7 @@ def test_s050_a_follower_checks_the_entry_before(term, index, answer):
         (0, 0, [3], [3], [3]),
     ],
 )
-def test_s051_a_follower_appends_entries(index, term, terms, log, unstable):
+def test_a_follower_appends_entries(index, term, terms, log, unstable):
     member = Member(log=[1, 2])
     member.tell(Kind.APP, 2, 4, index=index, log_term=term, entries=entries(index + 1, *terms))
     assert member.terms == log
@@ -124,7 +124,7 @@ def test_s051_a_follower_appends_entries(index, term, terms, log, unstable):
         [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
     ],
 )
-def test_s052_figure_7(log):
+def test_the_diverged_logs_of_figure_7_converge(log):
     group = Group(Member(1, log=[1, 1, 1, 4, 4, 5, 5, 6, 6, 6], term=7), Member(2, log=log), Member(3, log=[]))
     group.campaign(1)
     group.propose(1)
@@ -149,7 +149,7 @@ def test_s052_figure_7(log):
         (2, 2, [], 4, 2, 2, False),
     ],
 )
-def test_s053_append_requests(index, term, terms, commit, last, committed, rejected):
+def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, committed, rejected):
     member = Member(log=[1, 2])
     (answer,) = member.hear(
         Kind.APP, 2, 2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
@@ -157,7 +157,7 @@ def test_s053_append_requests(index, term, terms, commit, last, committed, rejec
     assert (member.core.log.last_index, member.commit, answer.reject) == (last, committed, rejected)
 
 
-def test_s054_committed_entries_do_not_change():
+def test_committed_entries_do_not_change():
     log = log_of(1, 2, 3, committed=2)
     with pytest.raises(InvariantBroken):
         log.accept(1, 1, entries(2, 4), 2)
@@ -166,7 +166,7 @@ def test_s054_committed_entries_do_not_change():
 
 
 @pytest.mark.parametrize(("commit", "committed"), [(0, 1), (1, 1), (3, 3), (4, 4), (9, 4)])
-def test_s054_commit_never_decreases_nor_exceeds_the_new_entries(commit, committed):
+def test_commit_never_decreases_nor_exceeds_the_new_entries(commit, committed):
     log = log_of(1, 2, 3, committed=1)
     assert log.accept(3, 3, entries(4, 4), commit) == 4
     assert log.committed == committed
@@ -185,7 +185,7 @@ def test_s054_commit_never_decreases_nor_exceeds_the_new_entries(commit, committ
         (2, [1, 2, 4, 4], [1, 2, 1, 2, 4, 4], 4),
     ],
 )
-def test_s055_only_conflicting_entries_are_dropped(index, terms, log, new):
+def test_only_conflicting_entries_are_dropped(index, terms, log, new):
     mine = log_of(1, 2, 3)
     mine.accept(index, [0, 1, 2, 3][index], entries(index + 1, *terms), 0)
     assert terms_of(mine) == log
@@ -211,7 +211,7 @@ def test_s055_only_conflicting_entries_are_dropped(index, terms, log, new):
         ([2, 1, 2, 2], [1, 1], 2, 0),
     ],
 )
-def test_s056_the_quorum_determines_the_commit_index(matches, log, term, commit):
+def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
     member = Member(voters=range(1, len(matches) + 1), log=log, term=max(log))
     member.core.term, member.core.term_start = term, log.index(term) + 1 if term in log else len(log) + 1
     for peer, match in enumerate(matches, 1):
@@ -220,7 +220,7 @@ def test_s056_the_quorum_determines_the_commit_index(matches, log, term, commit)
     assert member.commit == commit
 
 
-def test_s057_old_entries_are_not_committed_by_counting():
+def test_old_entries_are_not_committed_by_counting():
     member = Member(log=[1, 2], term=2).lead()
     assert member.terms == [1, 2, 3]
     for index, commit in ((1, 0), (2, 0), (3, 3)):
@@ -229,7 +229,7 @@ def test_s057_old_entries_are_not_committed_by_counting():
 
 
 @pytest.mark.parametrize("blocked", [True, False])
-def test_s058_a_new_leader_commits_with_an_entry_of_its_own(blocked):
+def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
     """Only n1 and n2 have entries 2 and 3 of term 1."""
     group = Group.of(5)
     group.campaign(1)
@@ -252,7 +252,7 @@ def test_s058_a_new_leader_commits_with_an_entry_of_its_own(blocked):
 
 
 @pytest.mark.parametrize("case", ["candidate", "no leader", "follower"])
-def test_s059_proposals_that_are_dropped(case):
+def test_proposals_that_are_dropped(case):
     member = Member()
     if case == "candidate":
         member.node.campaign()

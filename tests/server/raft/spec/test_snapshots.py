@@ -1,4 +1,4 @@
-"""Situations 85 to 96: snapshots."""
+"""Snapshots."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def sending():
     return member
 
 
-def test_s085_a_peer_that_needs_compacted_entries_gets_a_snapshot():
+def test_a_peer_that_needs_compacted_entries_gets_a_snapshot():
     peer = sending().peer(2)
     assert (peer.state, peer.pending_snapshot, peer.next) == (ProgressState.SNAPSHOT, 11, 12)
 
 
-def test_s085_an_unavailable_snapshot_is_requested_again(monkeypatch):
+def test_an_unavailable_snapshot_is_requested_again(monkeypatch):
     member = leader()
     member.peer(2).next = 11
 
@@ -53,14 +53,14 @@ def test_s085_an_unavailable_snapshot_is_requested_again(monkeypatch):
     assert [m.kind for m in member.hear(Kind.HEARTBEAT_RESP, 2)] == [Kind.SNAP]
 
 
-def test_s086_nothing_is_sent_during_a_snapshot():
+def test_nothing_is_sent_during_a_snapshot():
     member = sending()
     assert member.propose() == []
     assert member.hear(Kind.HEARTBEAT_RESP, 2) == []
 
 
 @pytest.mark.parametrize(("ok", "next_index"), [(False, 1), (True, 12)])
-def test_s087_a_reported_snapshot_leads_to_a_probe(ok, next_index):
+def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     member = sending()
     member.node.report_snapshot(2, ok=ok)
     peer = member.peer(2)
@@ -71,7 +71,7 @@ def test_s087_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     assert len(member.hear(Kind.HEARTBEAT_RESP, 2)) == 1
 
 
-def test_s088_a_response_ends_the_wait():
+def test_a_response_ends_the_wait():
     member = sending()
     sent = of(Kind.APP, member.ack(2, 11))
     peer = member.peer(2)
@@ -79,7 +79,7 @@ def test_s088_a_response_ends_the_wait():
     assert [entry.index for entry in sent[0].entries] == [12]
 
 
-def test_s089_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
+def test_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     member = leader()
     for _ in range(4):
         member.propose()
@@ -93,7 +93,7 @@ def test_s089_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     assert (member.peer(2).state, member.peer(2).match) == (ProgressState.REPLICATE, 12)
 
 
-def test_s090_an_inactive_peer_gets_no_snapshot():
+def test_an_inactive_peer_gets_no_snapshot():
     member = leader()
     member.peer(2).next = 11
     member.peer(2).recent_active = False
@@ -104,7 +104,7 @@ def test_s090_an_inactive_peer_gets_no_snapshot():
 MARK = SnapshotMetadata(11, 11, ConfState((1, 2, 3)))
 
 
-def test_s091_a_snapshot_replaces_the_log():
+def test_a_snapshot_replaces_the_log():
     member = Member(2, log=[1, 1], voters=(1, 2))
     member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
     log = member.core.log
@@ -112,11 +112,13 @@ def test_s091_a_snapshot_replaces_the_log():
     assert member.core.tracker.config.to_state() == MARK.conf
     for _ in range(2 * E):
         member.node.tick()
-    assert member.role is FOLLOWER, "before it is installed"
+    assert member.role is FOLLOWER, "a member must not campaign before its snapshot is installed"
     member.work()
     assert member.storage.snapshot() == MARK
     (answer,) = member.hear(Kind.SNAP, 1, snapshot=MARK)
-    assert (answer.kind, answer.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), "once more"
+    assert (answer.kind, answer.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), (
+        "a duplicate is only acknowledged"
+    )
     member.tick(E)
     assert member.role is not FOLLOWER
 
@@ -129,7 +131,7 @@ def test_s091_a_snapshot_replaces_the_log():
     ],
 )
 @pytest.mark.parametrize("learner", [False, True])
-def test_s092_a_snapshot_contains_the_membership(conf, learner):
+def test_a_snapshot_contains_the_membership(conf, learner):
     member = Member(2, voters=(1, 3) if learner else (1, 2, 3), learners=(2,) if learner else ())
     (answer,) = member.hear(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
     assert (answer.index, member.core.tracker.config.to_state()) == (11, conf)
@@ -137,7 +139,7 @@ def test_s092_a_snapshot_contains_the_membership(conf, learner):
     assert member.core.promotable == (2 in conf.voters)
 
 
-def test_s093_an_unneeded_snapshot_is_ignored():
+def test_an_unneeded_snapshot_is_ignored():
     member = Member(2, log=[1, 1, 1], commit=2)
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
     assert (answer.index, member.commit, member.terms) == (2, 2, [1, 1, 1])
@@ -146,19 +148,19 @@ def test_s093_an_unneeded_snapshot_is_ignored():
     assert member.storage.snapshot().index == 0
 
 
-def test_s093_a_snapshot_without_this_member_is_ignored():
+def test_a_snapshot_without_this_member_is_ignored():
     member = Member(2, log=[1])
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
     assert (answer.index, member.terms) == (0, [1])
 
 
-def test_s094_the_sender_of_a_snapshot_is_the_leader():
+def test_the_sender_of_a_snapshot_is_the_leader():
     member = Member(2)
     member.hear(Kind.SNAP, 1, 11, snapshot=MARK)
     assert (member.node.leader, member.term, member.role) == (1, 11, FOLLOWER)
 
 
-def test_s095_a_slow_follower_catches_up_by_a_snapshot():
+def test_a_slow_follower_catches_up_by_a_snapshot():
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
@@ -174,7 +176,7 @@ def test_s095_a_slow_follower_catches_up_by_a_snapshot():
     assert group[1].peer(3).state is ProgressState.REPLICATE
 
 
-def test_s096_nothing_is_applied_before_a_snapshot_is_installed():
+def test_nothing_is_applied_before_a_snapshot_is_installed():
     member = Member(2, log=[1], commit=1)
     member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
     member.tell(Kind.APP, 1, index=11, log_term=11, entries=entries(12, 11), commit=12)

@@ -1,6 +1,7 @@
 """Ongaro's thesis, chapters 3 to 6 and section 9.6: the rules that are not in the paper.
 
-The remaining ones are situations 35 to 45 (sections 4.2.3 and 6.2), 97 to 104 (6.4), 105 to 112 (3.10) and 113 (4.1).
+The remaining ones are in `test_leases.py` (sections 4.2.3 and 6.2), `test_reads.py` (6.4), `test_transfer.py` (3.10)
+and `test_membership.py` (4.1).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
     assert (ready.hard_state, ready.must_sync) == (HardState(1, 2, 0), True)
     assert [m.kind for m in ready.messages_after_sync] == [Kind.VOTE_RESP]
     member.start()
-    assert member.hear(Kind.VOTE, 3, 1)[0].reject is False, "the first answer had not left"
+    assert member.hear(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"
     member.start()
     assert member.hear(Kind.VOTE, 2, 1)[0].reject
 
@@ -78,7 +79,7 @@ def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
     group.propose(1, b"x")
     assert group[1].data() == [b"x"]
     status = group[1].node.status()
-    assert status.peers[3].match < status.peers[1].match, "and who promotes it can see how far it is"
+    assert status.peers[3].match < status.peers[1].match, "the status must show that the learner lags"
 
 
 @pytest.mark.parametrize("option", [True, False])
@@ -89,14 +90,14 @@ def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
     group.isolate(1)
     group[1].change((REMOVE, 1))
     group.settle()
-    assert group[1].role is LEADER, "not before"
+    assert group[1].role is LEADER, "the leader must stay until its removal is committed"
     group.heal()
     group.tick(1)
     group.tick(1)
     assert (group[1].role is FOLLOWER) is option
 
 
-def test_4_2_3_a_leader_ignores_them_too():
+def test_4_2_3_a_leader_ignores_disruptive_vote_requests():
     member = Member(check_quorum=True).lead()
     assert member.hear(Kind.VOTE, 3, 9, index=9, log_term=9) == []
     assert member.role is LEADER

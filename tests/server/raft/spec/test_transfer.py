@@ -1,4 +1,4 @@
-"""Situations 105 to 112: leadership transfer."""
+"""Leadership transfer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, cha
 
 @pytest.mark.parametrize("asked_at", [1, 2, 3])
 @pytest.mark.parametrize("lease", [False, True])
-def test_s105_to_a_member_with_all_entries(asked_at, lease):
+def test_leadership_is_transferred_to_an_up_to_date_member(asked_at, lease):
     group = Group.of(3, check_quorum=lease, pre_vote=lease)
     group.campaign(1)
     group[asked_at].node.transfer_leadership(3)
@@ -21,7 +21,7 @@ def test_s105_to_a_member_with_all_entries(asked_at, lease):
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_s106_to_a_slow_member(compacted):
+def test_a_slow_member_catches_up_before_the_transfer(compacted):
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
@@ -36,7 +36,7 @@ def test_s106_to_a_slow_member(compacted):
 
 
 @pytest.mark.parametrize("to", [1, 4, 9])
-def test_s107_to_itself_to_an_unknown_member_or_to_a_learner(to):
+def test_a_transfer_to_the_leader_an_unknown_member_or_a_learner_is_ignored(to):
     group = Group(*(Member(n, (1, 2, 3), learners=(4,)) for n in range(1, 5)))
     group.campaign(1)
     group[1].node.transfer_leadership(to)
@@ -44,7 +44,7 @@ def test_s107_to_itself_to_an_unknown_member_or_to_a_learner(to):
     assert (group[1].role, group[1].core.transferee) == (LEADER, 0)
 
 
-def test_s108_to_a_failed_member():
+def test_a_transfer_to_a_failed_member_times_out():
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
@@ -56,7 +56,7 @@ def test_s108_to_a_failed_member():
     assert (group[1].role, group[1].core.transferee, group.propose(1)) == (LEADER, 0, True)
 
 
-def test_s109_another_election_ends_it():
+def test_another_election_ends_a_transfer():
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
@@ -66,26 +66,26 @@ def test_s109_another_election_ends_it():
 
 
 @pytest.mark.parametrize("kind", [ChangeKind.REMOVE, ChangeKind.ADD_LEARNER])
-def test_s110_its_target_is_removed_or_demoted(kind):
+def test_a_transfer_ends_if_its_target_is_removed_or_demoted(kind):
     member = Member().lead()
     member.node.transfer_leadership(3)
     member.node.apply_conf_change(change((kind, 3)))
     assert (member.core.transferee, member.node.propose(b"x")) == (0, True)
 
 
-def test_s111_a_second_transfer():
+def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
     member = Member().lead()
     member.node.transfer_leadership(3)
     member.tick(E - 1)
     member.node.transfer_leadership(3)
-    assert member.core.election_elapsed == E - 1, "not prolonged"
+    assert member.core.election_elapsed == E - 1, "a repeated request must not extend the transfer"
     member.node.transfer_leadership(2)
     assert (member.core.transferee, member.core.election_elapsed) == (2, 0)
     member.node.transfer_leadership(1)
-    assert (member.core.transferee, member.node.propose(b"x")) == (0, True), "to itself: taken back"
+    assert (member.core.transferee, member.node.propose(b"x")) == (0, True), "a transfer to the leader cancels it"
 
 
-def test_s112_a_member_without_configuration_does_not_campaign():
+def test_a_member_without_configuration_does_not_campaign():
     member = Member(1, voters=(2, 3, 4))
     member.hear(Kind.TIMEOUT_NOW, 2, 1)
     assert (member.role, member.term) == (FOLLOWER, 1)
