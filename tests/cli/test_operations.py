@@ -99,7 +99,7 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     cli("queue", "pause", "mail")
     monkeypatch.setattr("sys.stdin", io.StringIO("y\nn\n"))
     code, _, err = cli("queue", "purge", "mail")
-    assert (code, "--yes" in err, input()) == (2, True, "y"), "a pipe cannot confirm"
+    assert (code, "--yes" in err, input()) == (2, True, "y"), "piped input must not confirm a purge"
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     assert cli("queue", "purge", "mail")[0] == 1
     assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]

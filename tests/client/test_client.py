@@ -113,7 +113,7 @@ def test_a_client_cannot_be_pickled_or_copied() -> None:
 
 def test_an_endpoint_by_name() -> None:
     with Client("https://a:1,b:2") as client:
-        assert client._caller.endpoint("a:1") == Endpoint("a:1", True), "a known one lends its TLS"
+        assert client._caller.endpoint("a:1") == Endpoint("a:1", True), "a configured endpoint keeps its TLS setting"
         assert client._caller.endpoint("http://new:5") == Endpoint("new:5")
         assert client._caller.endpoint(None) in client._core.endpoints.all
 

@@ -34,7 +34,7 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
         assert take(events, 2) == [(JOINED, "b"), (LEFT, "b")]
         (item,) = other.range("coord/parties/", prefix=True).items
         other.lease.revoke(item.lease)
-        assert take(events, 2) == [(VANISHED, "a"), (JOINED, "a")], "it heals"
+        assert take(events, 2) == [(VANISHED, "a"), (JOINED, "a")], "the member must rejoin"
         until(lambda: [each.metadata for each in seen.members] == [{"role": "y"}], "with its newest metadata")
     assert take(events, 1) == [(LEFT, "a")]
     assert stored(client) == [], "nothing is left behind"

@@ -33,4 +33,4 @@ def test_two_workers_add_up_and_a_follower_sees_both_ends(client: coord.Client, 
     ]
     assert (last.state, last.percent) == (FAILED, 87.5)
     assert len(statuses) < 20, "reports are coalesced"
-    assert other.progress("import").status().parts == last.parts, "whoever looks later sees the same"
+    assert other.progress("import").status().parts == last.parts, "a later reader must see the same parts"

@@ -110,7 +110,7 @@ def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, pref
                 reported.extend(listener.reported)
 
     asyncio.run(main())
-    assert reported == [(JOINED, "a:1")], "it never left"
+    assert reported == [(JOINED, "a:1")], "the instance must stay registered"
 
 
 def test_closing_the_client_deregisters_its_instances(

@@ -41,7 +41,7 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
             server.kill()
             until(lambda: all(each.stale for each in seen), "they are stale")
             assert not client.health.ok
-            assert 0 < view.age < STALE_SECONDS, "it is known before the state has grown old"
+            assert 0 < view.age < STALE_SECONDS, "the outage must be noticed before the view reaches its maximum age"
             assert addresses(view.instances) == ["a:1"], "what was seen last is still there"
             until(lambda: coord.ConnectionState.LOST in states, "the lease of the registration is lost")
             server.start()

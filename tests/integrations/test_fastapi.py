@@ -110,7 +110,7 @@ def test_endpoints_get_the_current_configuration():
 
     with TestClient(app) as browser:
         assert [browser.get("/").json() for _ in range(2)] == ["info", "info"]
-        assert seen[0] is seen[1], "all requests share what the application follows"
+        assert seen[0] is seen[1], "all requests must share one object"
         browser.put("/debug")
         until(lambda: browser.get("/").json() == "debug", "the new value is used")
     with pytest.raises(coord.UsageError, match="no lifespan"):

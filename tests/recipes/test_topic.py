@@ -103,7 +103,7 @@ def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
     assert stored(sandbox) == 1
     client.requests.clear()
     publisher.publish(b"x")
-    assert len(client.requests) == 1, "nothing is old"
+    assert len(client.requests) == 1, "no message is old enough to be deleted"
 
 
 def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_again(sandbox: Sandbox) -> None:
@@ -165,7 +165,7 @@ def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> N
         with pytest.raises(WaitTimeout):
             now.receive(timeout=1)
         assert "position=" in repr(now)
-    assert list(now) == [], "closed"
+    assert list(now) == [], "a closed subscription yields nothing"
     with pytest.raises(ClosedError):
         now.receive()
 

@@ -28,7 +28,9 @@ def test_page_on_compatibility_is_complete() -> None:
     assert compatibility.PAGE.read_text(encoding="utf-8") == compatibility.document()
     for each in DIFFERENCES:
         assert set(each.about) <= set(METHODS) | set(compatibility.PATHS)
-        assert bool(each.about) == (each.answer("bundled") != each.answer("etcd37")), f"what is {each.case} about?"
+        assert bool(each.about) == (each.answer("bundled") != each.answer("etcd37")), (
+            f"{each.case} needs an `about` if and only if the bundled server differs from etcd 3.7"
+        )
 
 
 def test_all_flags_of_the_proxies_are_documented() -> None:

@@ -169,7 +169,7 @@ async def several_are_withdrawn_together(bench: Bench) -> None:
     assert await bench.backend.withdraw(*tickets)
     for ticket in tickets:
         assert await read(bench.other, ticket.key) is None
-    assert await write(bench.other, b"t/probe") == before + 2, "in one transaction"
+    assert await write(bench.other, b"t/probe") == before + 2, "the keys must be deleted in one transaction"
     assert await bench.backend.withdraw()
 
 

@@ -11,7 +11,7 @@ from coord._wire.watch import WatchSpec, create_request, read_events
 def test_create_request_sets_neither_id_nor_fragment() -> None:
     made = create_request(WatchSpec(b"a", b"b", previous=True), 7).create_request
     assert (made.key, made.range_end, made.start_revision) == (b"a", b"b", 7)
-    assert not made.fragment, "etcd takes minutes to cut a long history into them"
+    assert not made.fragment, "etcd takes minutes to split a long history into fragments"
     assert made.prev_kv
     assert made.progress_notify
     assert made.watch_id == 0

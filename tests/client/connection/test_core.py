@@ -111,7 +111,7 @@ def asking(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) ->
 def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
     """Regression: a lock without a timeout waited forever and logged nothing."""
     asking.fail_for(3)
-    assert not asking.said, "a server that restarts is there again sooner"
+    assert not asking.said, "an outage as short as a restart must not be logged"
     asking.fail_for(60)
     assert asking.said == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
     asking.clock.advance(3600)  # no calls during this time

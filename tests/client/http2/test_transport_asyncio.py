@@ -301,7 +301,7 @@ def test_nobody_listens(server: Answering, caplog: pytest.LogCaptureFixture) -> 
 
     run(server, main)
     gc.collect()
-    assert not caplog.records, "asyncio tells of errors that nobody looked at"
+    assert not caplog.records, "asyncio logged an exception that was never retrieved"
 
 
 @pytest.mark.linux

@@ -171,7 +171,7 @@ def test_a_time_that_ends(server: Answering, calls: Pool) -> None:
         call(calls, seconds=0.1)
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
     assert caught.value.sent
-    assert not calls._open_connections(), "the server learns of it by the end of the connection"
+    assert not calls._open_connections(), "the connection must be closed to cancel the call on the server"
 
 
 def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering, calls: Pool) -> None:

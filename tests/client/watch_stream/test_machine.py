@@ -222,7 +222,7 @@ def test_temporary_stream_errors_reopen_the_stream(code: int) -> None:
 def test_a_rejected_certificate_ends_a_watch_only_before_the_first_success() -> None:
     error = CertificateError("expired", code=statuses.UNAVAILABLE)
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_error(error, 1.0) == [CLOSED], "it may be renewed"
+    assert stream.on_error(error, 1.0) == [CLOSED], "the certificate may be renewed"
     stream = Driver()
     stream.add(0, WatchSpec(b"k"), 0.0)
     assert stream.on_error(error, 1.0) == [Fail(0, error)]

@@ -157,7 +157,7 @@ def test_the_command_is_ended_before_the_lease_expires(
         # Its lease lives for four seconds after the last renewal, which was before the kill.
         until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
         assert holder.end(20) == 76, holder.text
-        assert not holder.text.endswith("was lost: "), "it says how, or that it is not lost yet"
+        assert not holder.text.endswith("was lost: "), "the message lacks the cause of the loss"
         assert mark.exists(), "the command was not asked to end first"
 
 

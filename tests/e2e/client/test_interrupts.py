@@ -128,7 +128,7 @@ def test_an_interrupt_anywhere_leaves_no_key(
                 rival.release()
         if not interrupter.reached:
             break
-    assert step > 15, "the interrupts came"
+    assert step > 15, "too few interrupts were injected"
     end = time.monotonic() + SECONDS
     gc.collect()
     while (left := other.range(f"{name}/", prefix=True, keys_only=True).items) and time.monotonic() < end:

@@ -150,7 +150,7 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
         return True
 
     until(put, "the local server answers")
-    assert hurried, "a server starts in less than the time of a call"
+    assert hurried, "no call timed out while the server was starting"
     assert servers_of(local) == [pid_of(local)]
 
 

@@ -71,7 +71,7 @@ def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: s
 
         def workers_seen() -> int:
             (instance,) = own.instances("shop")
-            assert instance.revision == first.revision, "it was deleted in between"
+            assert instance.revision == first.revision, "the registration was deleted and created again"
             seen.add(instance.metadata["worker"])
             return len(seen)
 

@@ -170,7 +170,7 @@ class Exclusive(Story):
         """The holder is unaffected, and the waiter acquires afterwards."""
         first, second = self._one_has_one_waits(cast)
         cast.restarts_server()
-        assert second.said("have") is None, "it was given to two"
+        assert second.said("have") is None, "the job was delivered to two consumers"
         self._gives_back(first)
         self._takes_turn(cast, second)
 

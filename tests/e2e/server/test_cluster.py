@@ -248,7 +248,7 @@ def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
         until(lambda: not deaf.running, "the removed member to stop", 30)
         _, found, later = deaf.log().partition("this member was removed")
         assert found
-        assert "reachable again" not in later, "the others let it connect before they refuse it, ten times a second"
+        assert "reachable again" not in later, "a removed member must not log its peers as reachable"
 
 
 def test_a_stopping_leader_transfers_leadership() -> None:

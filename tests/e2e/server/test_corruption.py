@@ -75,7 +75,7 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
             assert [(alarm.kind, alarm.member_id) for alarm in client.maintenance.alarms()] == [("CORRUPT", number)]
             assert etcdctl(good[0], "alarm", "list").split() == [f"memberID:{number}", "alarm:CORRUPT"]
             assert client.status(good[0].endpoint).errors == (f"memberID:{number} alarm:CORRUPT ",)
-            assert any("found hash mismatch" in member.log() for member in members), "whoever led by then says so"
+            assert any("found hash mismatch" in member.log() for member in members), "no member logged the mismatch"
             item = client.get("kept/7")
             assert item is not None, "reads are answered, as in etcd"
 

@@ -202,7 +202,7 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     new.stop()
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint},{new.endpoint}"])
     until(lambda: len(endpoints(proxy)) == 2, "the proxy knows both URLs")
-    assert keys(proxy, "GET", "/a").status == 404, "it goes on to the next endpoint"
+    assert keys(proxy, "GET", "/a").status == 404, "the proxy must try the next endpoint"
 
 
 @pytest.mark.slow

@@ -51,7 +51,7 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
             member.start(wait=False)
         for member in members:
             member.wait_ready()
-        assert remaining(members, lease) < TTL - USED / 2, "a restart of all renewed it"
+        assert remaining(members, lease) < TTL - USED / 2, "restarting the cluster renewed the lease"
 
         # A renewal through a follower just after a checkpoint is known to the next leader.
         follower = next(member for member in members if member is not leader_of(members))
@@ -62,4 +62,4 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
         second.kill()
         rest = [member for member in members if member is not second]
         left = remaining(rest, lease)
-        assert left >= TTL - (time.monotonic() - sent) - 1, "its holder was told that it has all its time"
+        assert left >= TTL - (time.monotonic() - sent) - 1, "the lease is shorter than its last renewal promised"

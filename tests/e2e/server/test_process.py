@@ -80,7 +80,7 @@ def test_a_taken_port_ends_the_second_server_with_a_clear_error(server: ServerPr
     assert ended.returncode == 1
     address = server.endpoint.removeprefix("http://")
     assert f"listen tcp {address}: bind: address already in use" in ended.stderr
-    assert not (tmp_path / "d").exists(), "nothing is made before the address is known to be free"
+    assert not (tmp_path / "d").exists(), "nothing may be created before the address is bound"
     assert server.running
 
 
@@ -109,7 +109,7 @@ def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path)
     server.start(flags=[f"--log-outputs={tmp_path}/log", "--log-level=warn"])
     server.stop()
     assert server.log() == ""
-    assert [line["level"] for line in lines_of((tmp_path / "log").read_text())] == ["warn"], "the advice to set a name"
+    assert [line["level"] for line in lines_of((tmp_path / "log").read_text())] == ["warn"], "expected one warning"
 
 
 @pytest.mark.real_time("an idle watch must not use up the grace period for proposals")
@@ -192,7 +192,7 @@ def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None
         os.close(write)
         assert os.read(read, 100) == b"ready\n"
         assert call(url.removeprefix("http://"), methods.STATUS, rpc_pb2.StatusRequest()).leader
-        assert os.read(read, 100) == b"", "the descriptor is closed once it has served"
+        assert os.read(read, 100) == b"", "the descriptor must be closed after the notification"
         process.terminate()
     os.close(read)
     port.close()
@@ -269,10 +269,10 @@ def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) 
     server.start(flags=["--idle-stop=0.3"])
     with socket.create_connection(("127.0.0.1", server.ports[0].number)):
         time.sleep(1.5)
-        assert server.running, "somebody is connected"
+        assert server.running, "the server stopped although a client is connected"
         call(server.target, methods.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(TTL=4))
     time.sleep(1.5)
-    assert server.running, "a lease is alive"
+    assert server.running, "the server stopped although it has a lease"
     assert server.process is not None
     assert server.process.wait(SECONDS) == 0
 

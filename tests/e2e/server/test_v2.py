@@ -181,7 +181,7 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
         for _ in range(4):
             assert (campaign(one, "a", ttl), campaign(other, "b", ttl)) == (True, False)
             time.sleep(ttl / 2)
-        assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "it has never expired"
+        assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "the key expired"
         followers = get(leader, "/v2/stats/leader").json["followers"].values()
         assert [each["counts"]["success"] > 0 < each["latency"]["average"] for each in followers] == [True, True]
         assert get(one, "/v2/stats/leader").status == 403

@@ -117,7 +117,7 @@ def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
     sandbox.server.revoke(held.lease)
-    assert held.state is LeaseState.HELD, "nobody has told it"
+    assert held.state is LeaseState.HELD, "the guard has not learned of the revocation yet"
     with pytest.raises(LockLost) as caught:
         held.put("k", "v")
     assert caught.value.cause == "revoked"

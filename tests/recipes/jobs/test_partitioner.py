@@ -50,7 +50,9 @@ def test_shares_are_equal_and_few_shards_move() -> None:
             gone = sum(owner not in members for owner in owners.values())
             assert max(0, least) <= moved(owners, after) - gone
             assert moved(owners, after) - gone <= max(0, least) + shards % len(members)
-            assert assign_shards(list(reversed(members)), owners, shards) == after, "all members compute the same"
+            assert assign_shards(list(reversed(members)), owners, shards) == after, (
+                "all members must compute the same assignment"
+            )
             assert assign_shards(members, after, shards) == after
             owners = after
 
@@ -176,7 +178,7 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     assert owned() == [2, 1, 1, 0]
     assert caplog.text.count("this one uses 6, and owns none") == 1
     close(parts.pop(2))
-    assert owned() == [2, 2, 0], "the old ones go on"
+    assert owned() == [2, 2, 0], "the existing members must keep their shards"
     new += [opened(sandbox, 5, shards=6), opened(sandbox, 6, shards=6)]
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
@@ -233,7 +235,7 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
     sandbox = Sandbox()
     first, _ = opened(sandbox, 1, shards=500)
     catch_up(first)
-    assert len(plans) <= 2, "it joins, and hears of its own claims"
+    assert len(plans) <= 2, "expected one plan for joining, and one for the member's own claims"
     second, _ = opened(sandbox, 2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
@@ -250,7 +252,7 @@ def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.Mon
     arrive, news = its.client.hub.arrive, iter(range(100))
 
     def one_more() -> None:
-        assert next(news, None) is not None, "it only listens"
+        assert next(news, None) is not None, "the member keeps reading events instead of rebalancing"
         sandbox.server.put(GROUP + b"members/x", b"?")
         arrive()
 
@@ -286,7 +288,7 @@ def test_long_series_of_claims_are_interrupted() -> None:
     close(first)
     following: Any = second._following
     run_blocking(following.follower.next(None))
-    assert 5 <= len(second.owned) <= 15, "somebody may have come meanwhile"
+    assert 5 <= len(second.owned) <= 15, "claiming must pause to check for new members"
     catch_up(second)
     assert len(second.owned) == 40
 

@@ -137,7 +137,7 @@ def test_parts_add_up() -> None:
     assert mirror.status.message == "a5"
     assert mirror.apply([], 3) == [], "nothing has changed"
     assert ProgressStatus("j", (part_of("z", 0, 0),), 1).percent == 100.0
-    assert ProgressStatus("j", (part_of("z", 99, 10),), 1).percent == 100.0, "nobody does more than there is"
+    assert ProgressStatus("j", (part_of("z", 99, 10),), 1).percent == 100.0, "progress is capped at 100%"
 
 
 def test_states_of_parts_after_their_end() -> None:
@@ -151,9 +151,9 @@ def test_states_of_parts_after_their_end() -> None:
     mirror.apply([gone(parts["c"])], 4)
     assert states(mirror) == {"a": FINISHED, "b": FAILED, "c": VANISHED}
     assert (mirror.status.state, mirror.status.over(3), mirror.status.over(4)) == (FAILED, True, False)
-    assert mirror.status.done == 20, "what is finished is done as a whole"
+    assert mirror.status.done == 20, "a finished part counts with its total"
     mirror.apply([put(live(parts["c"], 9))], 9)
-    assert states(mirror)["c"] is RUNNING, "its worker is back"
+    assert states(mirror)["c"] is RUNNING, "the part must resume when its worker returns"
 
 
 def test_late_events_do_not_change_an_ended_part() -> None:
@@ -163,7 +163,7 @@ def test_late_events_do_not_change_an_ended_part() -> None:
     mirror.apply([put(end(part)), gone(part)], 2)
     for late in ([put(live(part, 3))], [gone(part)], [WatchEvent(EventKind.DELETE, KeyValue(part.ended_key))]):
         assert mirror.apply(late, 4) == []
-    assert mirror.replace([], 9) == [], "it was forgotten in the store, not here"
+    assert mirror.replace([], 9) == [], "the mirror must keep an ended part that the store has pruned"
     assert states(mirror) == {"a": FINISHED}
 
 
@@ -178,7 +178,7 @@ def test_the_run_that_began_last_is_shown() -> None:
     assert mirror.status.done == 2
     later = StatusMirror(Sandbox().client(), KEYS)
     later.replace([end(first, FAILED, 10), live(second, 8)], 10)
-    assert later.status.parts == mirror.status.parts, "whoever comes later sees the same"
+    assert later.status.parts == mirror.status.parts, "a later reader must see the same parts"
 
 
 def test_a_part_that_ended_unseen_is_missed() -> None:
@@ -232,7 +232,7 @@ def test_reports_are_written_at_most_twice_a_second(sandbox: Sandbox, client: An
     assert sandbox.server.machine.revision - revision == pytest.approx(20, abs=2)
     reporter.finish()
     (shown,) = Progress(client, "j").status().parts
-    assert (shown.done, shown.state) == (999, FINISHED), "the last report is part of the end"
+    assert (shown.done, shown.state) == (999, FINISHED), "finishing must store the last report"
 
 
 def test_an_end_that_cannot_be_written(sandbox: Sandbox, client: Any) -> None:
@@ -274,10 +274,10 @@ def test_parts_that_ended_long_ago_are_deleted_in_batches(
     client.requests.clear()
     with Progress(client, "j"):
         pass
-    assert len(client.requests) == 3, "looks, forgets, ends"
+    assert len(client.requests) == 3, "expected a read, a cleanup and the final write"
     left = sandbox.server.range(Get(ProgressKeys("old").start, ProgressKeys("old").end)).items
     assert len(left) == 60 - 49
-    assert sandbox.server.keys(b"precious"), "nothing but ends is deleted"
+    assert sandbox.server.keys(b"precious"), "only the records of ended parts may be deleted"
 
 
 # --- asyncio classes

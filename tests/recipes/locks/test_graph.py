@@ -88,8 +88,8 @@ def test_cycles() -> None:
     assert circles(lock("a", "AB"), lock("b", "BA")) == ["AB"]
     assert circles(lock("a", "AB"), lock("b", "BC"), lock("c", "CA")) == ["ACB"]
     assert circles(lock("a", "AB"), lock("b", "BC")) == []
-    assert circles(lock("a", "AA")) == ["A"], "it waits for itself"
-    assert circles(rwlock("a", "aA")) == ["A"], "a reader that wants to write"
+    assert circles(lock("a", "AA")) == ["A"], "a holder that waits for its own lock is deadlocked"
+    assert circles(rwlock("a", "aA")) == ["A"], "a reader that waits for the write lock is deadlocked"
     assert circles(rwlock("a", "aB"), lock("b", "BA")) == ["AB"]
 
 
@@ -99,7 +99,7 @@ def test_a_cycle_through_a_waiter_that_holds_nothing_there() -> None:
 
 
 def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
-    assert circles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "B may go"
+    assert circles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "holder B is not blocked"
     assert circles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
 
 

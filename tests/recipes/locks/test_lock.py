@@ -247,7 +247,7 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
     client = sandbox.client()
     with caplog.at_level(logging.WARNING, logger="coord.lock"), Lock(client, "stock") as held:
         assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
-    assert not caplog.records, "keys below a lock's name are what users do"
+    assert not caplog.records, "application keys under a lock's name must not cause a warning"
 
 
 def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> None:

@@ -58,7 +58,7 @@ def test_a_loss_cancels_the_block_and_becomes_lock_lost() -> None:
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         task = asyncio.current_task()
         assert task is not None
-        assert task.cancelling() == 0, "the cancellation was ours and is used up"
+        assert task.cancelling() == 0, "the guard must undo its own cancellation"
         await turns()
 
     run(program())

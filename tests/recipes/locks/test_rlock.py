@@ -50,7 +50,7 @@ def test_another_thread_is_another_owner() -> None:
     with lock:
         assert in_thread(lambda: lock.acquire(blocking=False)) is False
     other = in_thread(lock.acquire)
-    assert lock.acquire(blocking=False) is False, "it belongs to a thread that has ended, until its guard is given back"
+    assert lock.acquire(blocking=False) is False, "the lock must stay held after its thread has ended"
     other.release()
     with lock:
         pass
@@ -80,7 +80,7 @@ def test_concurrent_threads_of_one_owner_share_one_position() -> None:
     thread = threading.Thread(target=lambda: second.append(lock.acquire()))
 
     def meanwhile() -> None:
-        assert lock.acquire(blocking=False) is False, "who does not wait is told that another waits in its name"
+        assert lock.acquire(blocking=False) is False, "a non-blocking call must fail while the same owner is waiting"
         thread.start()
         busy.release()
 

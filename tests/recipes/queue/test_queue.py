@@ -316,7 +316,7 @@ def test_a_consumer_that_has_lost_races_starves_no_job(sandbox: Sandbox, monkeyp
     client._commit = race  # type: ignore[method-assign]  # stands in for the network
     taken = drain(mail)
     assert 0 < taken.index(min(taken)) <= 16
-    assert taken[-100:] == list(range(200, 300)), "the choice did not narrow again"
+    assert taken[-100:] == list(range(200, 300)), "the consumer did not return to FIFO order"
 
 
 def test_a_lost_race_costs_one_request_and_shows_jobs_with_a_higher_priority(sandbox: Sandbox) -> None:

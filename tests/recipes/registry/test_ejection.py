@@ -45,7 +45,7 @@ def test_the_only_instance_is_never_ejected() -> None:
     ejections.failed(b"a", 0)
     assert ejections.ejected([b"a"], 1) == set()
     assert ejections.ejected([b"a", b"b"], 1) == {b"a"}
-    assert ejections.ejected([b"b", b"c"], 1) == set(), "who is not there takes nobody's place"
+    assert ejections.ejected([b"b", b"c"], 1) == set(), "an absent instance must not count as ejected"
 
 
 def test_the_longest_ejections_are_kept_if_all_fail() -> None:

@@ -183,10 +183,10 @@ def test_a_hanging_check_has_failed_and_is_not_called_again() -> None:
 
     def comes_back() -> None:
         assert reported == [True, False]
-        assert reported.calls == 2, "it hangs still"
+        assert reported.calls == 2, "no check may start while the previous one hangs"
         back.set()
         ended()
-        assert reported == [True, False], "what comes too late does not count"
+        assert reported == [True, False], "a result after the timeout must be ignored"
 
     checking, _ = blocking(reported, ended, nothing, nothing, nothing, nothing, comes_back, ended)
     assert reported == [True, False, True]
@@ -271,7 +271,7 @@ def test_a_coroutine_that_hangs_is_cancelled() -> None:
             ends.append("cancelled")
 
     checking = on_asyncio(check, reported, nothing, nothing, nothing)
-    assert ends == ["cancelled", "cancelled"], "the second at the end of the program"
+    assert ends == ["cancelled", "cancelled"], "both checks must be cancelled, the second at shutdown"
     assert reported == []
     assert isinstance(checking.error, CallTimeout)
 
@@ -334,14 +334,14 @@ def test_the_health_of_a_registration_is_stored() -> None:
         assert made.healthy
         assert made.check_error is None
         checking._ended(CheckRun(), CheckFailed("no"))
-        assert made.update(weight=7).state == "unhealthy", "an update makes nobody well"
+        assert made.update(weight=7).state == "unhealthy", "an update must not reset the health"
         assert client.stored == [("unhealthy", 7)]
         assert str(made.check_error) == "no"
     assert client.stored == []
     assert client.handles[0].stopped
     checking._ended(CheckRun(), None)
     client.keep()
-    assert client.stored == [], "whatever a check still says"
+    assert client.stored == [], "a late check result must not register the instance again"
 
 
 def test_a_registration_without_a_check_is_healthy() -> None:

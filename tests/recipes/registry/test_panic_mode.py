@@ -61,11 +61,11 @@ class Service:
 def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
     service = Service(5)
     service.vanishes(0, 1)
-    assert service.retained == [], "two of five are no reason"
+    assert service.retained == [], "losing two of five instances must not start panic mode"
     service.now = 14
     service.vanishes(2)
     assert service.retained == ["i0", "i1", "i2"]
-    assert service.there == ["i3", "i4"], "what is registered is told as it is"
+    assert service.there == ["i3", "i4"], "retained instances must not be listed as registered"
     assert "3 of 5 instances vanished" in caplog.text
     service.vanishes(3)
     assert service.retained == ["i0", "i1", "i2", "i3"]
@@ -83,7 +83,7 @@ def test_instances_that_come_back_are_not_retained() -> None:
     assert service.retained == ["i1", "i2", "i3", "i4"]
     service.joins(1)
     service.joins(7)
-    assert service.retained == [], "three of five would not have started it, whoever they are"
+    assert service.retained == [], "panic mode must end once any three of five instances are registered"
 
 
 def test_closed_instances_are_never_retained() -> None:
@@ -95,7 +95,7 @@ def test_closed_instances_are_never_retained() -> None:
     other.closes(4)
     assert other.retained == ["i0", "i1", "i2", "i3"]
     other.joins(1, LEAVING)
-    assert other.retained == ["i0", "i2", "i3"], "not even if it vanished before"
+    assert other.retained == ["i0", "i2", "i3"], "a leaving instance must not be retained"
 
 
 def test_instances_that_vanish_slowly_are_not_retained() -> None:

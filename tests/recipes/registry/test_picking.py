@@ -55,7 +55,7 @@ def test_instances_that_are_unavailable_are_not_picked(sandbox: Sandbox, client:
     register(sandbox, "e", state="what a later version says")
     with View(client, "s") as view:
         assert set(picks(view)) == {"a"}
-        assert {each.id for each in view.instances} == set("abce"), "registered all the same, but for who leaves"
+        assert {each.id for each in view.instances} == set("abce"), "only leaving instances are unlisted"
 
 
 def test_picks_follow_the_changes(sandbox: Sandbox, client: Moved) -> None:
@@ -96,7 +96,7 @@ def test_waiting_for_an_instance(sandbox: Sandbox, client: Moved) -> None:
             register(sandbox, name, weight=0 if name == "a" else 1)
             client.turn.release()
         waits.join(10)
-        assert [each.id for each in picked] == ["b"], "somebody who takes calls"
+        assert [each.id for each in picked] == ["b"], "pick must wait for an available instance"
 
 
 def test_waiting_ends_with_the_view(client: Moved) -> None:
@@ -127,7 +127,7 @@ def test_calls_in_progress_are_counted(sandbox: Sandbox, client: Moved) -> None:
                 raise ZeroDivisionError
             with view.picked() as third:
                 assert set(picks(view)) == {"a", "b"} - {third.id}
-        assert set(picks(view)) == {"a", "b"}, "none is under way"
+        assert set(picks(view)) == {"a", "b"}, "both instances are idle again"
         assert not view._picker._load
 
 

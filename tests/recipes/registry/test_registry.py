@@ -164,7 +164,7 @@ def test_registration_timeout() -> None:
     before = client.now()
     with pytest.raises(CallTimeout):
         registered(client)
-    assert client.now() - before == pytest.approx(7), "the client's own limit"
+    assert client.now() - before == pytest.approx(7), "the client's timeout must apply"
 
 
 # --- looking once
@@ -184,7 +184,7 @@ def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
     client = client_of(Sandbox())
     run_blocking(async_instances(client, "s", timeout=5.0))
     assert not client.hub.watchers
-    assert run_blocking(async_instances(client, "s", timeout=0)) == (), "one request may take its time"
+    assert run_blocking(async_instances(client, "s", timeout=0)) == (), "timeout=0 must allow one request"
     client.failures.append(Unavailable("down"))
     with pytest.raises(Unavailable):
         run_blocking(async_instances(client, "s", timeout=5.0))
@@ -302,7 +302,7 @@ def test_a_view_can_be_opened_again(sandbox: Sandbox, client: Moved) -> None:
     assert view.closed
     register(sandbox, "a")
     with view:
-        assert [each.id for each in view.instances] == ["a"], "not what was seen the last time"
+        assert [each.id for each in view.instances] == ["a"], "a reopened view must read the instances again"
 
 
 def test_opening_a_view_without_permission_fails(client: Moved) -> None:

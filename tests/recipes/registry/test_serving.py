@@ -204,7 +204,7 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
             old.close()
             until(second.called.is_set, "the second worker checks")
             (stored,) = one.range(registered.key).items
-            assert stored.create_revision == registered.revision, "it was deleted in between"
+            assert stored.create_revision == registered.revision, "the registration was deleted and created again"
             assert parse_instance(stored, "orders", layout) == registered
             second.results.put(False)
             until(lambda: not any(each.available for each in view.instances), "one failure is enough")

@@ -101,7 +101,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
             (ChangeKind.LEFT, "c:1"),
             (ChangeKind.JOINED, "d:1"),
         ]
-        assert not view.in_panic_mode, "they did not vanish just now"
+        assert not view.in_panic_mode, "outdated entries of the cache file must not start panic mode"
 
 
 def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:

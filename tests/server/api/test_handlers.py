@@ -231,10 +231,10 @@ def test_a_large_range_is_given_up_when_its_caller_leaves() -> None:
         request = pb.RangeRequest(key=b"k", range_end=b"l", sort_target=pb.RangeRequest.VALUE)
         answer = bench.table.unary(route)(FakeCall(), request.SerializeToString())
         await asyncio.sleep(0)
-        assert bench.state.store.is_pinned_below(10**9), "it has begun"
+        assert bench.state.store.is_pinned_below(10**9), "the read has not started"
         answer.cancel()
         assert answer.done
-        assert not bench.state.store.is_pinned_below(10**9), "a reader that left holds no compaction up"
+        assert not bench.state.store.is_pinned_below(10**9), "a cancelled read must not block compaction"
 
     run(scenario)
 

@@ -37,7 +37,9 @@ def test_the_minority_is_corrupt_even_if_it_contains_the_leader() -> None:
 def test_without_a_majority_the_corrupt_member_is_unknown() -> None:
     assert compared(said(1, 7), said(2, 8)) == [UNKNOWN_MEMBER]
     assert compared(said(1, 7), said(2, 8), said(3, 9)) == [UNKNOWN_MEMBER]
-    assert compared(said(1, 7), said(2, 8), GONE) == [UNKNOWN_MEMBER], "half of those who answered are no majority"
+    assert compared(said(1, 7), said(2, 8), GONE) == [UNKNOWN_MEMBER], (
+        "half of the responding members are not a majority"
+    )
 
 
 def test_members_that_do_not_respond_are_ignored() -> None:
@@ -49,7 +51,7 @@ def test_a_member_that_lacks_the_revision_has_another_history() -> None:
     """In #13766, members' revisions diverged, and etcd merely considered some of them slow."""
     assert compared(said(1, 7), FUTURE_REVISION, said(3, 7)) == [2]
     assert compared(said(1, 7), FUTURE_REVISION, FUTURE_REVISION) == [1]
-    assert compared(said(1, 7), said(2, 7, compacted=2), said(3, 7)) == [2], "it lacks a compaction"
+    assert compared(said(1, 7), said(2, 7, compacted=2), said(3, 7)) == [2], "member 2 has missed a compaction"
 
 
 def test_a_member_ahead_of_the_committed_revision_has_another_history() -> None:

@@ -57,7 +57,7 @@ def test_proposals_that_were_not_applied_before_the_next_term_are_lost() -> None
     proposals, _, _ = make(OTHER)
     proposals.submit([(1, NORMAL, b"x"), (2, NORMAL, b"y")], {1, 2}, 0.0)
     proposals.remove(1)
-    assert proposals.take_lost(3) == [], "the first entry of their own term means nothing"
+    assert proposals.take_lost(3) == [], "proposals are not lost within their own term"
     assert proposals.take_lost(4) == [(2, NORMAL, b"y")]
     assert proposals.take_lost(5) == [], "they are returned once"
 

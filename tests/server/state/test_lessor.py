@@ -123,7 +123,7 @@ def test_a_pause_does_not_extend_a_lease_that_is_being_revoked(lessor):
     lessor.attach(1, b"lock")
     assert lessor.due(5.0) == [1]
     lessor.lengthen_all(60.0)
-    assert lessor.renew(1, 65.1) == 0, "its holder would be told that it lives, and the keys go all the same"
+    assert lessor.renew(1, 65.1) == 0, "a lease that is being revoked must not be renewed"
     assert lessor.is_expired(1, 65.1)
     assert lessor.remaining(1, 64.0) == 0.0
     assert lessor.due(68.0) == [1], "a revocation that got lost is tried again"
@@ -167,7 +167,7 @@ def test_promotion_uses_the_remaining_ttl_of_a_checkpoint(lessor, backend):
     again.promote(0.0, 0.0)
     assert again.remaining(1, 0.0) == 300.0
     again.renew(1, 1.0)
-    assert again.is_checkpointed(1), "a renewal is this member's alone, what the log said is not"
+    assert again.is_checkpointed(1), "a local renewal must not clear a replicated checkpoint"
     again.checkpoint(1, 0)
     assert not again.is_checkpointed(1)
     again.promote(1.0, 0.0)
@@ -205,7 +205,7 @@ def test_a_pending_checkpoint_is_known():
     lessor.grant(1, 1000, 0.0)
     assert not lessor.is_checkpointed(1)
     assert lessor.checkpoints(300.0, 10) == [(1, 700)]
-    assert lessor.is_checkpointed(1), "nobody may be told of a renewal that it is about to overtake"
+    assert lessor.is_checkpointed(1), "a proposed checkpoint must count before it is committed"
     lessor.checkpoint(1, 700)
     lessor.checkpoint(1, 0)
     assert not lessor.is_checkpointed(1)

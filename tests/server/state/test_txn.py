@@ -90,7 +90,7 @@ def test_a_transaction_with_a_too_large_response_is_applied(machine, monkeypatch
         machine.txn([op_put(b"before"), *[op_range(b"k", b"l")] * 4, op_range(b"a"), op_put(b"behind")])
     assert machine.keys() == [b"a", b"before", b"behind", b"k"]
     assert machine.sm.revision == 4
-    assert len(machine.txn([op_put(b"a"), op_range(b"k")]).responses) == 2, "the next one has all the room again"
+    assert len(machine.txn([op_put(b"a"), op_range(b"k")]).responses) == 2, "the limit applies per transaction"
 
 
 def test_clients_treat_a_too_large_response_as_unknown_outcome():

@@ -42,7 +42,7 @@ def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBa
     backend.seal(1, 1)
     job = backend.begin_flush()
     assert job is not None
-    assert backend.get(KEY, b"k") == b"v", "frozen"
+    assert backend.get(KEY, b"k") == b"v", "changes must be readable while they are flushed"
     job.run()
     assert backend.get(KEY, b"k") == b"v", "committed, not reported: the loop still reads the old transaction"
     assert backend.durable_applied == (0, 0), "it changes only after the flush was reported"

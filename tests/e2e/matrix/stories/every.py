@@ -69,7 +69,7 @@ class Every(Story):
         first, second = self._one_runs_one_waits(cast)
         cast.restarts_server()
         self._goes_on(cast)
-        assert second.said("ran") is None, "two run it"
+        assert second.said("ran") is None, "the job ran in two processes"
         until(lambda: len(cast.keys(f"coord/every/{cast.name}/runs/")) == 5, "five runs")
         self._all_leave(cast, second, first)
 

@@ -56,7 +56,7 @@ class Once(Story):
     def server_restarted(self, cast: Cast) -> None:
         first, second = self._one_runs_one_waits(cast)
         cast.restarts_server()
-        assert second.said("have") is None, "two run it"
+        assert second.said("have") is None, "the job ran in two processes"
         self._does(first, "one")
         self._is_seen_done(cast, second, "one")
 

@@ -51,7 +51,7 @@ class Party(Story):
     def server_restarted(self, cast: Cast) -> None:
         joins, watches = self._one_joins_one_watches(cast)
         cast.restarts_server()
-        assert watches.said("vanished") is None, "a restart is no end"
+        assert watches.said("vanished") is None, "a server restart must not remove a member"
         self._leaves(joins, watches)
 
     def cancelled(self, cast: Cast) -> None:

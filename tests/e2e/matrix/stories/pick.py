@@ -62,7 +62,7 @@ class Pick(Story):
     def server_restarted(self, cast: Cast) -> None:
         first, second, calls = self._two_serve_one_calls(cast)
         cast.server.kill()
-        assert self._picked(calls) == {first.pid, second.pid}, "who was seen is called while no server is there"
+        assert self._picked(calls) == {first.pid, second.pid}, "known instances must be picked during an outage"
         cast.server.start()
         second.tell("go")
         assert second.end() == 0, second.text

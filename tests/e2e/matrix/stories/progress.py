@@ -63,7 +63,7 @@ class Progress(Story):
     def server_restarted(self, cast: Cast) -> None:
         works, follows = self._one_works_one_follows(cast)
         cast.restarts_server()
-        assert follows.said("vanished") is None, "a restart is no end"
+        assert follows.said("vanished") is None, "a server restart must not remove a member"
         self._finishes(works, follows)
 
     def cancelled(self, cast: Cast) -> None:

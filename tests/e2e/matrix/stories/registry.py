@@ -48,7 +48,7 @@ class Registry(Story):
     def server_restarted(self, cast: Cast) -> None:
         serves, looks = self._one_serves_one_looks(cast)
         cast.restarts_server()
-        assert looks.said("left") is None, "a restart is no leave"
+        assert looks.said("left") is None, "a server restart must not deregister an instance"
         self._leaves(serves, looks)
 
     def cancelled(self, cast: Cast) -> None:
