@@ -25,6 +25,7 @@ from coord._core.model import Joined, TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.ownership_log import KeyLabel
 from coord._core.waiting import Listen, OneShotEvent, Post
+from coord._wire.error_mapping import LEADER_LOST
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
 from coord.ops import Compare, Txn
@@ -257,7 +258,7 @@ class BackendBase(Backend):
         try:
             found = await self._delete(tuple(leaving), give_up, conditions)
         except CoordError as error:
-            if error.facts.get("text") == SILENT.text:
+            if error.facts.get("text") in (SILENT.text, LEADER_LOST.text):
                 # Releasing a ticket again tells the ledger of the second deletion, so that the key is not reused.
                 return await self._withdraw(tuple(leaving.values()), give_up)
             if isinstance(error, ClusterReset):

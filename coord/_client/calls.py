@@ -47,7 +47,8 @@ class Call(NamedTuple, Generic[T]):
         done_error: The error that, when returned for a retry, proves that an earlier attempt was applied.
         metadata: Sent in addition to the token.
         repeatable: Whether the caller repeats this write after `OutcomeUnknown`. It then gets that error as soon as the
-            member is silent, instead of at the deadline.
+            member is silent or has lost its leader, instead of at the deadline.
+        needs_leader: Whether the leader is involved, although the call is neither `write` nor `linearizable`.
     """
 
     method: Method
@@ -58,6 +59,7 @@ class Call(NamedTuple, Generic[T]):
     done_error: type[CoordError] | None = None
     metadata: tuple[tuple[str, str], ...] = ()
     repeatable: bool = False
+    needs_leader: bool = False
 
     def raise_unless_done(self, error: CoordError) -> None:
         """Raise the call's error, unless it proves that an earlier attempt was applied.
@@ -80,7 +82,7 @@ def no_result(response: Any) -> None:
 
 def query(method: Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
     """Describe a call that is safe to retry. `fields` are the fields of the request message."""
-    return Call(method, method.request(**fields), read)
+    return Call(method, method.request(**fields), read, needs_leader=True)
 
 
 def change(method: Method, read: Callable[[Any], T], **fields: Any) -> Call[T]:
@@ -126,7 +128,9 @@ def txn(op: Txn | Join, namespace: bytes = b"", *, repeatable: bool = False) -> 
     linearizable = writes or any(not (isinstance(each, Get) and each.serializable) for each in op.then + op.otherwise)
     read = partial(convert.txn_result, namespace=namespace)
     request = convert.request(op, namespace)
-    return Call(methods.KV_TXN, request, read, write=writes, linearizable=linearizable, repeatable=repeatable)
+    return Call(
+        methods.KV_TXN, request, read, write=writes, linearizable=linearizable, repeatable=repeatable and writes
+    )
 
 
 def compact(revision: int, *, physical: bool) -> Call[None]:
@@ -141,12 +145,12 @@ def compact(revision: int, *, physical: bool) -> Call[None]:
 
 def grant(ttl: int, lease: int) -> Call[LeaseGrant]:
     """Grant a lease. With ID 0 the server picks the ID, and retrying is safe because an unused lease expires."""
-    return Call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=ttl, ID=lease), convert.lease_grant, write=lease != 0)
+    return query(methods.LEASE_GRANT, convert.lease_grant, TTL=ttl, ID=lease)._replace(write=lease != 0)
 
 
 def revoke(lease: int) -> Call[None]:
     """Revoke a lease. Safe to retry."""
-    return Call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease), no_result, done_error=LeaseNotFound)
+    return query(methods.LEASE_REVOKE, no_result, ID=lease)._replace(done_error=LeaseNotFound)
 
 
 def keep_alive(lease: int) -> Call[LeaseGrant]:
@@ -157,7 +161,7 @@ def keep_alive(lease: int) -> Call[LeaseGrant]:
 def time_to_live(lease: int, *, keys: bool, namespace: bytes = b"") -> Call[LeaseInfo]:
     """Get the remaining TTL of a lease."""
     read = partial(convert.lease_info, namespace=namespace)
-    return Call(methods.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=lease, keys=keys), read)
+    return query(methods.LEASE_TIME_TO_LIVE, read, ID=lease, keys=keys)
 
 
 def leases() -> Call[tuple[int, ...]]:
@@ -177,12 +181,12 @@ def times(first: int, last: int) -> Call[TimesResponse]:
 
 def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:
     """List the cluster members."""
-    return Call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=linearizable), convert.members)
+    return query(methods.MEMBER_LIST, convert.members, linearizable=linearizable)._replace(needs_leader=linearizable)
 
 
 def alarms() -> Call[tuple[Alarm, ...]]:
     """List the active alarms."""
-    return Call(methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), convert.alarms)
+    return query(methods.ALARM, convert.alarms, action=pb.AlarmRequest.GET)
 
 
 def _deleted_together(response: Any) -> int:

@@ -114,7 +114,7 @@ class _NetworkBackend(BackendBase):
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         """See `Backend.grant`."""
-        return (await self._send(calls.grant(math.ceil(ttl), 0), deadline)).id
+        return (await self._send(calls.grant(math.ceil(ttl), 0)._replace(repeatable=True), deadline)).id
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
         """See `Backend.time_to_live`."""

@@ -250,7 +250,7 @@ class Backend(Protocol):
         """Commit a transaction. An attempt is retried only if it definitely had no effect.
 
         A caller that repeats the transaction after `OutcomeUnknown` sets `repeatable`. It then gets that error as soon
-        as the member is found silent, instead of at the deadline.
+        as the member is silent or has lost its leader, instead of at the deadline.
 
         Raises:
             OutcomeUnknown: If the request was sent but no response arrived.

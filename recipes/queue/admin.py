@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from coord._core.coroutines import run_async
@@ -74,6 +75,7 @@ def _revival(keys: QueueKeys, item: KeyValue, entry: QueueEntry) -> Txn:
 
 async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
     """Delete a job. Return False if there is no such job, or a consumer holds it."""
+    retrier = replace(retrier, patient=True)
     while True:  # until the job stays where it was found
         item, leases = await locate_job(keys, job, retrier)
         if item is None or job.encode() in leases or (entry := parse_stored(keys, item)) is None:
@@ -90,6 +92,7 @@ async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
 
 async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> int:
     """Delete the jobs under each prefix and return the count. Jobs that are taken concurrently are kept."""
+    retrier = replace(retrier, patient=True)
     deleted, batcher = 0, Batcher(Put(keys.returned))
     for prefix in prefixes:
         start, end = all_of(prefix)

@@ -84,6 +84,16 @@ class Attempts:
     earlier: tuple[Any, ...] = ()
     late_failure: tuple[Endpoint, Status] | None = None
 
+    @property
+    def requires_leader(self) -> bool:
+        """Whether a member without a leader should reject the request. If it is cut off, it would never respond.
+
+        A request that cannot be sent again has a better chance if it waits for the election.
+        """
+        call = self.call
+        needs_leader = call.write or call.linearizable or call.needs_leader
+        return needs_leader and not self.pinned and (call.repeatable or not self.once)
+
     def failed(self, failure: TransportError, now: float, *, fresh: bool, can_login: bool) -> None:
         """Record a failed attempt.
 

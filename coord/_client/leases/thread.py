@@ -181,7 +181,7 @@ class KeeperThread:
             case Revoke():
                 return calls.revoke(request.lease)._replace(repeatable=True)
             case Commit():
-                return calls.txn(request.txn, self._namespace, repeatable=request.txn.writes)
+                return calls.txn(request.txn, self._namespace, repeatable=True)
         raise AssertionError(f"unknown request {request!r}")
 
     def _owner_metadata(self, bound: bool) -> tuple[tuple[str, str], ...]:

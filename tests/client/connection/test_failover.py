@@ -238,9 +238,10 @@ def test_which_failures_retire_a_connection(kind: str, balancer: Answering, monk
         assert not retires(dialing.TIMED_OUT, after=3, waited=0.9)
         assert not retires(statuses.LEASE_NOT_FOUND, after=3, waited=1)
         assert retires(dialing.TIMED_OUT, after=3, waited=1)
-        assert not retires(statuses.NO_LEADER, after=1.9, waited=0)
+        assert not retires(dialing.TIMED_OUT, after=1.9, waited=1)
         assert not retires(statuses.TIMED_OUT, after=3, waited=7)  # sent before the last retirement
         assert retires(statuses.TIMED_OUT, after=7, waited=7)
+        assert [retires(statuses.NO_LEADER, after=0.1, waited=0) for _ in range(6)] == 4 * [True] + 2 * [False]
         assert retires(statuses.NO_LEADER, after=2.1, waited=0)
         assert retires(statuses.ROOT_ONLY, after=2.1, waited=0)
         pool.close()
