@@ -36,6 +36,14 @@ def test_wished_id_is_used(wire, prefix, watch_id):
     assert stream.receive().watch_id == watch_id
 
 
+def test_confirmations_and_rejections_arrive_in_order(wire, prefix):
+    """A rejection has no ID, so a client that creates watchers concurrently relies on this."""
+    stream, ids = wire.watch(), range(2**32, 2**32 + 128)
+    for each in ids:
+        stream.request_create(prefix, b"" if each % 5 else prefix, watch_id=each)
+    assert [stream.receive().watch_id for _ in ids] == [each if each % 5 else -1 for each in ids]
+
+
 def test_automatic_ids_skip_those_in_use(wire, prefix):
     stream = wire.watch()
     assert stream.create(prefix, watch_id=1).watch_id == 1

@@ -15,6 +15,7 @@ from coord import events
 from coord._client import calls
 from coord._client.connection import failover
 from coord._client.connection.endpoints import Endpoints
+from coord._client.connection.login import Login
 from coord._client.http2 import dialing
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
@@ -207,6 +208,29 @@ def test_a_registration_is_written_to_another_member(members: Members, monkeypat
         members.first.set_link(Link.DOWN)
         with client.register("orders", "127.0.0.1:1", ttl=600):
             assert members.direct.instances("orders")
+
+
+def test_a_write_behind_a_login_on_a_silent_member_is_applied_once(f: AnyClient, members: Members) -> None:
+    client = f.make(members.urls, user="app", password="secret", timeout=SECONDS)
+    f.do(client.get("k"))
+    login = client._connection.core.login
+    login.refused(login.generation)
+    members.first.set_link(Link.DOWN)
+    f.do(client.put("k", "w"))
+    members.first.set_link(Link.UP)
+    assert members.repeated == [dialing.SILENT.text]
+    assert f.do(client.get("k")).version == 2
+
+
+def test_a_login_on_a_silent_member_does_not_block_renewals(members: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    with coord.connect(members.urls, user="app", password="secret", timeout=SECONDS) as client:
+        session = client.session(8)
+        until(lambda: session.remaining() < 5, "a renewal is almost due")
+        monkeypatch.setattr(Login, "needed", lambda self, _: self.generation < 2)
+        members.first.set_link(Link.DOWN)
+        until(lambda: not 0 < session.remaining() < 5, "the lease is renewed or lost")
+        members.first.set_link(Link.UP)
+        session.check()
 
 
 # --- one address in front of several members

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coord._client.watch_stream.inbox import Inbox
@@ -15,10 +16,12 @@ from coord.errors import CoordError
 CLOSED = "the stream is closed"
 
 
-class Create(NamedTuple):
+@dataclass
+class Create:
     key: bytes
     range_end: bytes
     revision: int
+    watch_id: int = field(default=0, compare=False)
 
 
 class Cancel(NamedTuple):
@@ -88,7 +91,7 @@ class Driver(Inbox):
         while machine.outgoing:
             request = machine.outgoing.popleft()
             create = request.create_request
-            wanted = Create(create.key, create.range_end, create.start_revision)
+            wanted = Create(create.key, create.range_end, create.start_revision, create.watch_id)
             self._done.append(wanted if create.key else Cancel(request.cancel_request.watch_id))
         return self._done
 

@@ -463,3 +463,29 @@ def test_an_unanswered_verification_is_repeated_on_a_new_stream() -> None:
     reopened(stream, 1.0)
     assert stream.on_reply(created(0, 40), 1.0) == [verification(30)]
     assert len(question) == 1
+
+
+def test_watchers_are_created_concurrently_once_the_server_has_echoed_an_id() -> None:
+    stream = Driver()
+    for token in range(200):
+        stream.add(token, WatchSpec(b"k"), 0.0)
+    [first] = stream.on_open(0.0)
+    _, *creates = stream.on_reply(created(first.watch_id, 10), 0.0)
+    assert len({each.watch_id for each in creates}) == 128
+    stream.on_reply(news(first.watch_id, 11), 0.0)
+    # The event has overtaken this confirmation, which is no reason to verify the store.
+    assert stream.on_reply(created(creates[0].watch_id, 10), 0.0) == [Ready(1, 10), Create(b"k", b"", 0)]
+
+    stream.on_error(UNREACHABLE, 1.0)
+    [first] = reopened(stream, 1.0)
+    assert stream.on_reply(created(first.watch_id, 20), 1.0)[0] == verification(11)
+
+
+def test_the_confirmation_of_a_watch_that_etcds_proxy_shares_says_nothing_about_the_store() -> None:
+    stream = opened(WatchSpec(b"k"))
+    for token, confirmation in (1, reply(11, 1, cluster=0, created=True)), (2, created(2, 10)):
+        stream.add(token, WatchSpec(b"k", from_revision=11), 0.0)
+        assert stream.on_reply(confirmation, 0.0) == [Ready(token, 10)]
+    stream.on_error(UNREACHABLE, 1.0)
+    reopened(stream, 1.0)
+    assert Txn(then=(Get(b"k", count_only=True),)) in stream.on_reply(reply(11, 0, cluster=0, created=True), 1.0)

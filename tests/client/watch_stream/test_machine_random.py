@@ -28,9 +28,13 @@ class ServerWatcher:
 
 @dataclass
 class Server:
-    """A store with one stream. Replies wait in `out` until the schedule delivers them."""
+    """A store with one stream. Replies wait in `out` until the schedule delivers them.
+
+    It "ignores" the client's watch IDs, "echoes" them, or also "reorders" its confirmations.
+    """
 
     rng: random.Random
+    ids: str
     revision: int = 1
     compacted: int = 0
     history: list[WatchEvent] = field(default_factory=list)
@@ -56,10 +60,11 @@ class Server:
             reason = statuses.WATCH_EMPTY_RANGE
             self.out.append(reply(self.revision, -1, created=True, canceled=True, cancel_reason=reason))
             return
-        self.last_id += 1
+        self.last_id = self.last_id + 1 if self.ids == "ignores" else request.watch_id
         start = request.revision or self.revision + 1
         self.watchers[self.last_id] = ServerWatcher(request.key, start)
-        self.out.append(reply(self.revision, self.last_id, created=True))
+        overtakes = self.ids != "echoes" and bool(self.out) and self.out[-1].created and not self.out[-1].canceled
+        self.out.insert(len(self.out) - overtakes, reply(self.revision, self.last_id, created=True))
 
     def serve(self) -> None:
         """Deliver some of the pending events to one watcher."""
@@ -105,7 +110,7 @@ class Reader:
 class Run:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.server = Server(self.rng)
+        self.server = Server(self.rng, ("ignores", "echoes", "reorders")[seed % 3])
         self.machine = Driver()
         self.readers: dict[int, Reader] = {}
         self.done: list[Reader] = []

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -113,6 +115,29 @@ def test_a_watch_that_is_not_permitted_says_so(guarded: ServerProcess) -> None:
             assert watch.next(timeout=SECONDS).events
 
 
+@pytest.mark.parametrize("kind", ["bundled", ETCD])
+def test_watches_that_open_together_each_get_their_own_result(kind: str) -> None:
+    async def first_event(client: coord.aio.Client, key: str, revision: int) -> str:
+        try:
+            async with client.watch(key, from_revision=revision) as watch:
+                events = (await watch.next(timeout=SECONDS)).events
+                return events[0].item.key.decode() if events else "compacted"
+        except PermissionDenied:
+            return "denied"
+
+    async def main() -> list[str]:
+        async with coord.aio.connect(server.endpoint, user="reader", password="secret", timeout=SECONDS) as client:
+            return await asyncio.gather(*(first_event(client, key, revision) for key, revision, _ in cases))
+
+    with make_server(kind, flags=["--bcrypt-cost=4"]) as server, Client(server.start().endpoint) as admin:
+        admin.compact(admin.put("k").revision)
+        cases = [(f"open/{n}", admin.put(f"open/{n}").revision, f"open/{n}") for n in range(200)]
+        cases[3::10] = 20 * [("open/old", 1, "compacted")]
+        cases[7::50] = 4 * [("closed", 1, "denied")]
+        enable_auth(admin)
+        assert asyncio.run(main()) == [expected for *_, expected in cases]
+
+
 # --- another history
 
 
@@ -137,6 +162,28 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
                 client.put("w", timeout=SECONDS)
                 assert watch.next(timeout=SECONDS).events
             client.close()
+
+
+def test_no_resumed_watch_gets_an_event_of_a_restored_server() -> None:
+    with make_server("bundled") as server, make_server("bundled") as other, Client(server.start().endpoint) as client:
+        server.kill()
+        shutil.copytree(server.data_dir, other.data_dir)
+        with Client(other.start().endpoint) as writer:
+            for _ in range(5):
+                writer.put("k", "restored")
+        other.kill()
+        server.start()
+        with ExitStack() as stack:
+            watches = [stack.enter_context(client.watch("k")) for _ in range(200)]
+            client.put("k", "lost")
+            assert all(watch.next(timeout=SECONDS).events for watch in watches)
+            server.kill()
+            server.lose_data()
+            other.data_dir.rename(server.data_dir)
+            server.start()
+            for watch in watches:
+                with pytest.raises(ClusterReset):
+                    watch.next(timeout=SECONDS)
 
 
 def test_a_cache_notices_a_restored_server_that_has_passed_the_old_revision() -> None:

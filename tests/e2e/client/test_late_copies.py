@@ -1,0 +1,286 @@
+"""Every recipe stays exact if a write that the client gave up after a change of leader is applied after all.
+
+The simulations cover late copies too, but not the client code that gives up a write. Each scenario runs once for each
+of its writes, which a relay withholds. It pauses at its `yield` for the last late copy, and then checks the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from typing import Any
+
+import pytest
+
+import coord
+import coord.aio
+from coord._core.coroutines import run_blocking
+from tests.support.relay import NEW_TERM, NO_LEADER, Relay, Request
+from tests.support.servers import ServerProcess
+
+pytestmark = [pytest.mark.process, pytest.mark.no_process_keys("the writes are counted")]
+
+SECONDS = 30.0
+Steps = AsyncIterator[None]
+Scenario = Callable[[Any], Steps]
+
+
+async def do(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+@asynccontextmanager
+async def using(manager: Any) -> AsyncIterator[Any]:
+    if type(manager).__name__.lstrip("_").startswith("Async"):
+        async with manager as entered:
+            yield entered
+    else:
+        with manager as entered:
+            yield entered
+
+
+async def take_turns(client: Any, make: Callable[[], Any]) -> Steps:
+    for _ in range(2):
+        async with using(make()) as held:
+            for _ in range(2):  # late copies arrive before the second read
+                assert await do(client.get(held.key))
+    yield
+    async with using(make()):  # waits until a recreated key has been deleted
+        assert (await do(client.range(held.key.rpartition(b"/")[0] + b"/", prefix=True))).count == 1
+
+
+def lock(client: Any) -> Steps:
+    return take_turns(client, lambda: client.lock("a", timeout=SECONDS))
+
+
+def semaphore(client: Any) -> Steps:
+    return take_turns(client, lambda: client.semaphore("a", 1, timeout=SECONDS))
+
+
+def election(client: Any) -> Steps:
+    return take_turns(client, lambda: client.election("a").lead(timeout=SECONDS))
+
+
+async def other_locks(client: Any) -> Steps:
+    shared = client.rwlock("a", timeout=SECONDS)
+    for each in (shared.read(), shared.write(), client.rlock("b"), client.locks("b", "c")):
+        async with using(each) as held:
+            held.check()
+    yield
+    async with using(shared.write()), using(client.locks("b", "c", timeout=SECONDS)) as held:
+        held.check()
+
+
+async def handover(client: Any) -> Steps:
+    held = await do(client.lock("a").acquire())
+    fence = held.fence
+    for _ in range(2):
+        held = await do(client.adopt(await do(held.detach(ttl=SECONDS))).acquire())
+    yield
+    key = await do(client.get(held.key))
+    assert (key.create_revision, key.lease) == (fence, held.lease)
+    await do(held.release())
+
+
+async def counter(client: Any) -> Steps:
+    assert [await do(client.counter("a").add()) for _ in range(3)] == [1, 2, 3]
+    yield
+    assert await do(client.counter("a").add()) == 4
+
+
+async def rate_limit(client: Any) -> Steps:
+    limit = client.rate_limit("a", 3, per="1h")
+    await do(limit.acquire())
+    await do(limit.acquire())
+    yield
+    assert int(await do(limit.available())) == 1
+
+
+async def queue(client: Any) -> Steps:
+    jobs = client.queue("a")
+    first = await do(jobs.put("first"))
+    await do((await do(jobs.take(timeout=SECONDS))).nack(retry=False))
+    assert await do(jobs.revive(first))
+    job = await do(jobs.take(timeout=SECONDS))
+    assert job.id == first
+    await do(job.ack())
+    await do(jobs.put("second"))
+    yield
+    assert [await do(each()) for each in (jobs.qsize, jobs.in_progress, jobs.dead)] == [1, [], []]
+
+
+async def topic(client: Any) -> Steps:
+    news = client.topic("a")
+    revisions = [await do(news.publish(text)) for text in "ab"]
+    yield
+    await do(news.publish("c"))
+    async with using(news.subscribe(from_revision=revisions[0])) as messages:
+        assert [(await do(messages.receive(timeout=SECONDS))).text for _ in "abc"] == ["a", "b", "c"]
+
+
+async def latch(client: Any) -> Steps:
+    assert [await do(client.latch("a", 5).count_down()) for _ in range(2)] == [4, 3]
+    yield
+    assert await do(client.latch("a", 5).count()) == 3
+
+
+async def event(client: Any) -> Steps:
+    await do(client.event("a").set())
+    await do(client.event("a").clear())
+    yield
+    assert not await do(client.event("a").is_set())
+
+
+async def barriers(client: Any) -> Steps:
+    barrier = client.barrier("a", 1)
+    async with using(client.double_barrier("b", 1, timeout=SECONDS)):
+        assert await do(barrier.wait(SECONDS)) == 0
+    await do(barrier.abort())
+    await do(barrier.reset())
+    yield
+    async with using(client.double_barrier("b", 1, timeout=SECONDS)):
+        assert await do(barrier.wait(SECONDS)) == 0
+
+
+async def config(client: Any) -> Steps:
+    settings = client.config("a/", defaults={"size": 0})
+    for size in "12":
+        await do(settings.update_stored({"size": size}))
+    yield
+    assert len(await do(settings.history())) == 2
+    assert (await do(client.get("a/size"))).text == "2"
+
+
+async def single_runs(client: Any) -> Steps:
+    jobs = client.once("a"), client.unique("b", period="1h")
+    for job in jobs:
+        async with using(job):
+            pass
+    yield
+    assert (await do(jobs[0].status())).attempts == 1
+    for job in jobs:
+        with pytest.raises(coord.errors.AlreadyDone):
+            async with using(job):
+                pass
+
+
+async def every(client: Any) -> Steps:
+    runs: list[None] = []
+
+    async def run() -> None:
+        runs.append(None)
+
+    job = client.every("3650d", name="a")
+    task = job.start(run if isinstance(client, coord.aio.Client) else lambda: runs.append(None))
+    await do(client.periodic_job("a").run_now())
+    await eventually(client, job.history, lambda history: history and history[0].outcome.value == "done")
+    await do(task.stop())
+    yield
+    assert len(await do(job.history())) == len(runs)
+
+
+async def partitioner(client: Any) -> Steps:
+    async with using(client.partitioner("a", shards=2)) as member:
+        await eventually(client, lambda: len(member.owned), lambda count: count == 2)
+        yield
+        assert all([await do(client.get(shard.key)) for shard in member.owned.values()])
+
+
+async def progress(client: Any) -> Steps:
+    async with using(client.progress("a", total=4)):
+        pass
+    yield
+    assert (await do(client.progress("a").status())).percent == 100
+
+
+async def registration(client: Any) -> Steps:
+    async with using(client.register("a", "127.0.0.1:1")):
+        assert len(await do(client.instances("a"))) == 1
+    yield
+    await eventually(client, lambda: client.instances("a"), lambda instances: not instances)
+
+
+async def unrecognizable(client: Any) -> Steps:
+    """A second attempt of these writes could not tell whether the first one was applied."""
+
+    async def add(transaction: Any) -> None:
+        transaction.put("k", (await do(transaction.get("k"))).text + "+")
+
+    jobs = client.queue("a")
+    first, _ = await do(jobs.put_many(["first", "second"]))
+    assert await do(jobs.discard(first))
+    assert await do(jobs.purge()) == 1
+    await do(client.put("k", ""))
+    await do(client.stm(add if isinstance(client, coord.aio.Client) else lambda each: run_blocking(add(each))))
+    yield
+    assert (await do(client.get("k"))).text == "+"
+
+
+async def eventually(client: Any, read: Callable[[], Any], is_done: Callable[[Any], object]) -> None:
+    backend = client._backend
+    deadline = backend.now() + SECONDS
+    while not is_done(found := await do(read())):
+        assert backend.now() < deadline, found
+        await backend.sleep(until=backend.now() + 0.05)
+
+
+async def play(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
+    """Run a scenario with its `nth` write withheld. Return False if it has no such write."""
+    writes, later_requests = itertools.count(), itertools.count()
+
+    def withholds(request: Request) -> bool:
+        # A real copy arrives only once. If it kept arriving, it would recreate its key faster than a client can act.
+        if relay.abandoned and not relay.applies_first and "KV/" in request.path and 0 < next(later_requests) < 9:
+            relay.deliver_late_copies()
+        return request.writes and next(writes) == nth
+
+    async with using(client):
+        await do(client.get("k"))  # the client learns the term
+        relay.withholds = withholds
+        async for _ in scenario(client):
+            relay.withholds = lambda _: False
+            if not relay.applies_first:
+                relay.deliver_late_copies()
+    return next(writes) > nth
+
+
+SCENARIOS = (
+    *(lock, semaphore, election, other_locks, handover, counter, rate_limit, queue, topic, latch, event, barriers),
+    *(config, single_runs, every, partitioner, progress, registration, unrecognizable),
+)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    ("kind", "report", "applied"),
+    [
+        ("blocking", NO_LEADER, "late"),
+        ("blocking", NEW_TERM, "first"),
+        ("asyncio", NO_LEADER, "first"),
+        ("asyncio", NEW_TERM, "late"),
+    ],
+)
+def test_a_write_that_was_given_up_takes_effect_once(
+    server: ServerProcess,
+    prefix: bytes,
+    monkeypatch: pytest.MonkeyPatch,
+    scenario: Scenario,
+    kind: str,
+    report: str,
+    applied: str,
+) -> None:
+    for module in ("connection.failover", "_blocking.connection.failover", "http2.dialing"):
+        monkeypatch.setattr(f"coord._client.{module}.CHECK_SECONDS", 0.03)
+    abandoned = 0
+    for nth in itertools.count():
+        with closing(Relay(server.target, report)) as relay:
+            relay.applies_first = applied == "first"
+            connect = coord.connect if kind == "blocking" else coord.aio.connect
+            run = play(scenario, connect(relay.url, namespace=b"%s%d/" % (prefix, nth), timeout=SECONDS), relay, nth)
+            if not (run_blocking(run) if kind == "blocking" else asyncio.run(run)):
+                break
+            abandoned += len(relay.abandoned)
+    assert abandoned, "the client gave up no write"

@@ -1,0 +1,177 @@
+"""Which calls a client gives up or sends elsewhere when its member has a new leader, or none."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+import coord
+import coord.aio
+from coord._wire import methods
+from tests.e2e.client.test_failover import enable_auth
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.relay import ERROR, NEW_TERM, NO_HEADER, NO_LEADER, NO_RESPONSE, SAME_TERM, Relay
+from tests.support.servers import ETCD, ServerProcess, leader_of, running_cluster
+
+pytestmark = [pytest.mark.process, pytest.mark.no_process_keys("the writes are counted")]
+
+SECONDS = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _attempts_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)
+    monkeypatch.setattr("coord._client.backend.CLEANUP_SECONDS", SECONDS)
+
+
+@pytest.fixture
+def relay(server: ServerProcess) -> Iterator[Relay]:
+    with closing(Relay(server.target)) as made:
+        yield made
+
+
+@pytest.fixture(params=KINDS)
+def f(request: pytest.FixtureRequest, relay: Relay, prefix: bytes) -> Iterator[AnyClient]:
+    with any_client(request.param, relay.url, namespace=prefix, timeout=SECONDS) as made:
+        made.do(made.client.get("k"))  # the client learns the term
+        yield made
+
+
+def withhold_next_write(relay: Relay, report: str) -> None:
+    writes = itertools.count()
+    relay.report, relay.patience = report, SECONDS
+    relay.withholds = lambda request: request.writes and not next(writes)
+
+
+@pytest.mark.parametrize("report", [SAME_TERM, NO_HEADER, ERROR, NO_RESPONSE])
+def test_a_slow_write_is_sent_once_and_checked_on_its_own_connection(f: AnyClient, relay: Relay, report: str) -> None:
+    relay.report, relay.patience, relay.withholds = report, 1.5, lambda request: request.writes
+    f.do(f.client.topic("news").publish("hello"))
+    [write] = [each for each in relay.requests if each.writes]
+    checks = relay.sent(methods.MEMBER_LIST)
+    assert {each.connection for each in checks} == {write.connection}
+    assert report != NO_RESPONSE or len(checks) == 1
+
+
+@pytest.mark.parametrize("report", [NEW_TERM, NO_LEADER])
+def test_a_plain_write_is_never_given_up(f: AnyClient, relay: Relay, report: str) -> None:
+    relay.report, relay.withholds = report, lambda request: request.writes
+    f.do(f.client.put("k", "v"))
+    assert len(relay.sent(methods.KV_PUT)) == 1
+
+
+def test_a_slow_write_is_repeated_once_per_term(f: AnyClient, relay: Relay) -> None:
+    relay.report, relay.patience, relay.withholds = NEW_TERM, 3, lambda request: request.writes
+    f.do(f.client.topic("news").publish("hello"))
+    assert len(relay.abandoned) == 1
+
+
+def test_a_check_says_nothing_about_later_writes(f: AnyClient, relay: Relay) -> None:
+    withhold_next_write(relay, NO_LEADER)
+    f.do(f.client.topic("news").publish("first"))
+    relay.report, relay.patience, relay.withholds = NO_RESPONSE, 1, lambda request: request.writes
+    f.do(f.client.topic("news").publish("second"))
+    assert len(relay.abandoned) == 1
+
+
+@pytest.mark.parametrize("withheld", ["acquisition", "release"])
+def test_the_key_of_a_write_that_was_given_up_is_not_reused(f: AnyClient, relay: Relay, withheld: str) -> None:
+    if withheld == "acquisition":
+        withhold_next_write(relay, NO_LEADER)
+    first = f.do(f.client.lock("stock").acquire())
+    if withheld == "release":
+        withhold_next_write(relay, NO_LEADER)
+    f.do(first.release())
+    assert not f.do(f.client.lock("stock").locked())
+    second = f.do(f.client.lock("stock").acquire())
+    f.do(second.release())
+    assert second.key != first.key
+
+
+def test_waiting_tasks_share_their_checks(relay: Relay, prefix: bytes) -> None:
+    async def main() -> None:
+        async with coord.aio.connect(relay.url, namespace=prefix, timeout=SECONDS) as client:
+            await asyncio.gather(*(client.topic(f"news{n}").publish("hello") for n in range(1000)))
+
+    relay.patience, relay.withholds = 0.5, lambda request: request.writes
+    asyncio.run(main())
+    assert 0 < len(relay.sent(methods.MEMBER_LIST)) <= 4 * SECONDS
+
+
+def test_without_a_leader_calls_are_rejected_unless_they_need_none_or_cannot_be_repeated(
+    f: AnyClient, relay: Relay
+) -> None:
+    client, relay.leaderless = f.client, True
+    for call, arguments in (client.put, ["k"]), (client.get, ["k"]), (client.members, []), (client.lease.grant, [60]):
+        with pytest.raises(coord.errors.Unavailable, match="no leader"):
+            f.do(call(*arguments, timeout=1))
+    with pytest.raises(coord.CallTimeout, match="no leader"):
+        f.do(client.session(timeout=1))
+    assert f.do(client.get("k", serializable=True)) is None
+    assert f.do(client.status()).leader
+    assert f.do(client.maintenance.hash_kv())
+    f.do(client.put("k", timeout=0))
+
+
+def test_a_write_that_begins_without_a_leader_is_applied_once_through_a_new_connection(
+    f: AnyClient, relay: Relay
+) -> None:
+    relay.leaderless = True
+    remove = coord.events.add_listener(lambda _: setattr(relay, "leaderless", not relay.sent(methods.KV_PUT)))
+    try:
+        f.do(f.client.put("k"))
+    finally:
+        remove()
+    rejected, applied = relay.sent(methods.KV_PUT)
+    assert rejected.connection != applied.connection
+    assert f.do(f.client.get("k")).version == 1
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_slow_login_is_sent_once(relay: Relay, kind: str) -> None:
+    relay.withholds = lambda request: request.path == methods.AUTHENTICATE.path
+    with any_client(kind, relay.url, user="app", password="secret", timeout=SECONDS) as f:
+        f.do(f.client.get("k"))
+    assert len(relay.sent(methods.AUTHENTICATE)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.real_etcd
+@pytest.mark.parametrize("server_name", [ETCD, "etcd34"])
+def test_the_writes_that_a_dead_leader_of_etcd_has_lost_are_repeated(server_name: str) -> None:
+    """Without the check, etcd itself would end these writes after seven seconds, with "request timed out"."""
+    errors: list[str] = []
+
+    def record(event: object) -> None:
+        if isinstance(event, coord.events.CallEnded) and event.error is not None:
+            errors.append(str(event.error))
+
+    async def main(url: str, leader: ServerProcess) -> None:
+        with coord.connect(url, user="reader", password="secret", namespace="open/", timeout=SECONDS) as blocking:
+            async with coord.aio.connect(
+                url, user="reader", password="secret", namespace="open/", timeout=SECONDS
+            ) as client:
+                jobs, blocking_jobs = client.queue("jobs"), blocking.queue("jobs")
+                await asyncio.gather(jobs.put("a"), asyncio.to_thread(blocking_jobs.put, "b"))
+                leader.kill()
+                held, *_ = await asyncio.gather(
+                    client.lock("stock").acquire(), jobs.put("c"), asyncio.to_thread(blocking_jobs.put, "d")
+                )
+                await held.release()
+                assert await jobs.qsize() == 4
+
+    with running_cluster(server_name, flags=["--bcrypt-cost=4"]) as members:
+        leader = leader_of(members)
+        url = next(each.endpoint for each in members if each is not leader)
+        with coord.connect(url) as admin:
+            enable_auth(admin)
+        remove = coord.events.add_listener(record)
+        try:
+            asyncio.run(main(url, leader))
+        finally:
+            remove()
+    assert not [each for each in errors if "timed out" in each]
