@@ -1,4 +1,4 @@
-"""The longest gap that an application sees when the member that it uses is killed, paused or cut off."""
+"""The longest gap that an application sees when the member that it uses fails or stops leading."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ from tests.support.servers import LastingThread, ServerProcess, leader_of
 from tests.support.waiting import until
 
 WORKLOADS: Final = ("reads", "locks", "jobs", "config")
-ROLES: Final = ("follower", "leader")
-FAULTS: Final = ("killed", "paused", "cut off")
+FAULTS: Final = {"follower": ("killed", "paused", "cut off"), "leader": ("killed", "paused", "cut off", "moved")}
 
 PAUSE: Final = 0.1
 """Seconds between two operations of a workload. Every gap includes one such pause."""
 
-OBSERVED: Final = 5.0
-"""Seconds after the fault during which gaps may begin. A member notices that it is cut off only after three."""
+OBSERVED: Final = 10.0
+"""Seconds after the fault during which gaps may begin. It takes this long to lose a lock with the default TTL."""
+
+LOCK_TIMEOUT: Final = 5.0
+HELD_LOCKS: Final = 6
 
 TIMEOUT: Final = 40.0
 
@@ -40,7 +42,7 @@ SOCKET: Final = "localhost:0"
 def measure(run: Run) -> None:
     run.versions["etcd"] = etcd_version()
     for _ in range(run.round_count(3)):
-        for server, role in itertools.product(SERVERS, ROLES):
+        for server, role in itertools.product(SERVERS, FAULTS):
             with run.progress(f"{server}, {role}"):
                 measure_faults(run, server, role)
 
@@ -48,18 +50,18 @@ def measure(run: Run) -> None:
 def measure_faults(run: Run, server: str, role: str) -> None:
     """Inject each fault into a cluster of its own. They mostly wait, so they run at the same time."""
     samples: dict[str, Sample] = {}
-    started = threading.Barrier(len(FAULTS), timeout=TIMEOUT)  # starting a cluster would slow down the others
+    started = threading.Barrier(len(FAULTS[role]), timeout=TIMEOUT)  # starting a cluster would slow down the others
 
     def scenario(fault: str) -> None:
         with run.attempt(f"{server}, {role} {fault}"):
             samples[fault] = gaps(SERVERS[server], role, fault, started.wait)
 
-    threads = [LastingThread(target=scenario, args=(fault,)) for fault in FAULTS]
+    threads = [LastingThread(target=scenario, args=(fault,)) for fault in FAULTS[role]]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    for fault in FAULTS:
+    for fault in FAULTS[role]:
         run.record(f"{server}, {role} {fault}", samples.get(fault, {}))
 
 
@@ -74,6 +76,7 @@ class Application:
         api: "blocking" or "asyncio".
         stop: Ends the workload.
         successes: When each operation succeeded.
+        errors: What the other operations raised.
     """
 
     endpoints: list[str]
@@ -82,6 +85,14 @@ class Application:
     api: str
     stop: threading.Event
     successes: list[float] = field(default_factory=list)
+    errors: list[CoordError] = field(default_factory=list)
+
+    @contextmanager
+    def _recording_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except CoordError as error:
+            self.errors.append(error)
 
     def run(self) -> None:
         if self.api == "asyncio":
@@ -91,7 +102,7 @@ class Application:
             with coord.connect(self.endpoints) as client:
                 if client.range("k").header.member_id == self.member:  # the client chooses at random
                     while not self.stop.is_set():
-                        with suppress(CoordError), closing(self._operations(client)) as operations:
+                        with self._recording_errors(), closing(self._operations(client)) as operations:
                             self.successes.extend(time.monotonic() for _ in operations)
 
     def _operations(self, client: coord.Client) -> Generator[None, None, None]:
@@ -105,7 +116,7 @@ class Application:
             if self.workload == "reads":
                 client.get("k")
             elif self.workload == "locks":
-                with client.lock(self.api):
+                with client.lock(self.api, timeout=LOCK_TIMEOUT):
                     pass
             else:
                 client.queue(self.api).put(b"job")
@@ -118,7 +129,7 @@ class Application:
             async with coord.aio.connect(self.endpoints) as client:
                 if (await client.range("k")).header.member_id == self.member:
                     while not self.stop.is_set():
-                        with suppress(CoordError):
+                        with self._recording_errors():
                             async with aclosing(self._async_operations(client)) as operations:
                                 async for _ in operations:
                                     self.successes.append(time.monotonic())
@@ -134,7 +145,7 @@ class Application:
             if self.workload == "reads":
                 await client.get("k")
             elif self.workload == "locks":
-                async with client.lock(self.api):
+                async with client.lock(self.api, timeout=LOCK_TIMEOUT):
                     pass
             else:
                 await client.queue(self.api).put(b"job")
@@ -151,7 +162,10 @@ class Application:
 
 def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]) -> Sample:
     stop = threading.Event()
-    with cluster(kind, proxied=fault == "cut off") as members, ThreadPoolExecutor(2 * len(WORKLOADS) + 1) as pool:
+    with (
+        cluster(kind, proxied=fault == "cut off") as members,
+        ThreadPoolExecutor(2 * len(WORKLOADS) + HELD_LOCKS + 1) as pool,
+    ):
         try:
             leader = leader_of(list(members))
             victim = next(each for each in members if (each is leader) == (role == "leader"))
@@ -165,6 +179,7 @@ def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]
             wait_for_others()
             work = [pool.submit(each.run) for each in applications]
             work.append(pool.submit(change_config, next(each for each in members if each is not victim), stop))
+            holders = [pool.submit(hold_lock, endpoints, f"held{number}", stop) for number in range(HELD_LOCKS)]
             until(lambda: all(len(each.successes) > 3 for each in applications), "the workloads start", TIMEOUT)
             wait_for_others()
             if leader_of(list(members)) is not leader:
@@ -174,12 +189,24 @@ def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]
             time.sleep(OBSERVED)
             until(lambda: all(each.works_after(injected + OBSERVED) for each in applications), "all work", TIMEOUT)
             sample = {Figure(f"{each.workload}, {each.api}", "s"): each.longest_gap(injected) for each in applications}
+            errors = [f"{each.workload}, {each.api}: {error!r}" for each in applications for error in each.errors]
+            for error in errors:
+                print(f"    {role} {fault}: {error}")
+            sample[Figure("errors", "count")] = len(errors)
+            sample[Figure("locks lost", "count")] = sum(each.done() for each in holders)
             victim.kill()  # closing the clients need not wait for it
         finally:
             stop.set()
-        for each in work:
+        for each in work + holders:
             each.result()
     return sample
+
+
+def hold_lock(endpoints: list[str], name: str, stop: threading.Event) -> None:
+    """Hold a lock until it is lost, or `stop` is set."""
+    with coord.connect(endpoints) as client, suppress(coord.LockLost), client.lock(name) as held:
+        while not stop.wait(PAUSE):
+            held.check()
 
 
 def change_config(member: ServerProcess, stop: threading.Event) -> None:
@@ -196,6 +223,10 @@ def inject(fault: str, victim: ServerProcess, members: dict[ServerProcess, Proxy
         victim.kill()
     elif fault == "paused":
         victim.pause()
+    elif fault == "moved":
+        with coord.connect(victim.endpoint) as client:
+            successor = next(each for each in members if each is not victim)
+            client.maintenance.move_leader(client.status(successor.endpoint).header.member_id)
     else:
         for member, proxy in members.items():
             assert proxy is not None
