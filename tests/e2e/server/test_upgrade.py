@@ -1,4 +1,4 @@
-"""Rolling upgrades from the previous release."""
+"""Rolling upgrades from earlier releases, and their clients beside current ones."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
@@ -16,14 +16,15 @@ import pytest
 
 import coord
 from coord.errors import RequestError
-from tests.support.servers import ROOT, ServerFailed, ServerProcess
+from tests.conftest import make_server
+from tests.support.servers import ETCD, ROOT, ServerFailed, ServerProcess
 from tests.support.waiting import in_thread, sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-PREVIOUS_RELEASE = "0fc3def2"  # 1.0.0
+RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3"}
 PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
 
 
@@ -65,6 +66,14 @@ def write_until(stop: threading.Event, client: coord.Client) -> dict[bytes, int]
     return written
 
 
+def hashes(client: coord.Client, members: list[ServerProcess]) -> set[int]:
+    """Return the members' hashes of the current revision."""
+    revision = client.range("probe").header.revision
+    for member in members:
+        member.wait_ready()  # its linearizable read waits until the member has applied that revision
+    return {client.maintenance.hash_kv(each.endpoint, revision=revision).hash for each in members}
+
+
 @contextmanager
 def application(source: Path, name: str, members: list[ServerProcess], directory: Path) -> Iterator[None]:
     """Run `upgrade_child.py` with the code in `source`, and check that it succeeds."""
@@ -79,29 +88,70 @@ def application(source: Path, name: str, members: list[ServerProcess], directory
             process.kill()
 
 
-@pytest.mark.slow
-def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(tmp_path: Path) -> None:
+@contextmanager
+def mixed_clients(old: Path, members: list[ServerProcess]) -> Iterator[Callable[[], None]]:
+    """Run an old and a current application, and check that they shared their locks and their queue correctly.
+
+    Yields a function that waits until both have made progress.
+    """
+
     def lines(name: str) -> list[str]:
-        return (tmp_path / name).read_text().splitlines() if (tmp_path / name).exists() else []
+        return (old / name).read_text().splitlines() if (old / name).exists() else []
+
+    def authors(name: str) -> set[str]:
+        return {job[:3] for job in lines(name)}
 
     def wait_for_progress() -> None:
         before = len(lines("put"))
-        until(lambda: {job[:3] for job in lines("put")[before + 10 :]} == {"old", "new"}, "both clients work", 60)
+        until(lambda: {job[:3] for job in lines("put")[before + 100 :]} == {"old", "new"}, "both clients work", 60)
 
-    extract(PREVIOUS_RELEASE, tmp_path)
-    with cluster_of(*[tmp_path] * 3) as members:
-        for member in members:
-            member.wait_ready()
-        with application(tmp_path, "old", members, tmp_path), application(ROOT, "new", members, tmp_path):
-            for member in members:
-                wait_for_progress()
-                restart(member, ROOT)
-            wait_for_progress()
+    with application(old, "old", members, old), application(ROOT, "new", members, old):
+        yield wait_for_progress
+        until(
+            lambda: authors("handled-old") == authors("handled-new") == {"old", "new"},
+            "each client handles jobs of both",
+            60,
+        )
     for kind in ("lock", "writer", "permit"):
         tokens = [int(line) for line in lines(kind)]
         assert tokens[::2] == tokens[1::2] == sorted(set(tokens)), f"the holders of the {kind} overlapped"
     assert sorted(lines("handled-old") + lines("handled-new")) == sorted(lines("put"))
-    assert {job[:3] for job in lines("handled-old")} == {job[:3] for job in lines("handled-new")} == {"old", "new"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES)
+def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(release: str, tmp_path: Path) -> None:
+    extract(RELEASES[release], tmp_path)
+    stop = threading.Event()
+    with (
+        cluster_of(*[tmp_path] * 3) as members,
+        coord.connect([each.endpoint for each in members], timeout=30) as client,
+    ):
+        for member in members:
+            member.wait_ready()
+        load = in_thread(partial(write_until, stop, client))
+        try:
+            with mixed_clients(tmp_path, members) as wait_for_progress:
+                wait_for_progress()
+                for member in members:
+                    restart(member, ROOT)
+                    wait_for_progress()
+                    assert len(hashes(client, members)) == 1, "the members have different hashes"
+        finally:
+            stop.set()
+        written, found = load(), client.range("load/", prefix=True)
+        assert len(written) > 50
+        assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
+
+
+@pytest.mark.slow
+@pytest.mark.real_etcd
+def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(tmp_path: Path) -> None:
+    extract(RELEASES["1.1.0"], tmp_path)
+    with make_server(ETCD) as server, mixed_clients(tmp_path, [server.start()]) as wait_for_progress:
+        wait_for_progress()
+        server.restart()
+        wait_for_progress()
 
 
 @pytest.mark.slow

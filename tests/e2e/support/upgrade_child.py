@@ -19,7 +19,7 @@ def main(name: str) -> None:
     assert coord.__file__.startswith(os.environ["PYTHONPATH"])
     with coord.connect(timeout=60) as client:
         queue = client.queue("jobs", ttl=60)
-        worker = queue.consume(lambda job: record(f"handled-{name}", job.item)).start()
+        worker = queue.consume(lambda job: record(f"handled-{name}", job.item), concurrency=4).start()
         locks: dict[str, Any] = {
             "lock": client.lock("stock", ttl=60),
             "writer": client.rwlock("stock", ttl=60).write(),
@@ -30,8 +30,10 @@ def main(name: str) -> None:
                 record(kind, held.fence)
                 time.sleep(0.01)
                 record(kind, held.fence)
-            queue.put(f"{name}-{number}")
-            record("put", f"{name}-{number}")
+            jobs = [f"{name}-{number}-{index}" for index in range(10)]
+            queue.put(jobs[0])
+            queue.put_many(jobs[1:])  # a backlog, so that the workers compete for several jobs at once
+            record("put", "\n".join(jobs))
             if Path("stop").exists():
                 break
         queue.join(60)
