@@ -7,13 +7,7 @@
 No client can block the event loop or exhaust memory: each connection is served in slices of a few milliseconds, and
 requests from a client that does not read its responses are deferred.
 
-Of the 145 tests in h2spec 2.2.1, 132 pass and 4 are skipped because they need a response with a body; etcd passes 114.
-These fail:
-
-- four expect a successful response, or a stream that stays open. Their requests are not gRPC, so they are rejected;
-- two require the body length to equal `content-length`. gRPC messages carry their own length;
-- one expects no response to an invalid preface. The same port serves HTTP/1.1, which responds with an error;
-- two concern priorities, which RFC 9113 deprecates.
+`tests/e2e/h2spec.py` lists the cases of h2spec that this server fails, and why.
 
 Source: RFC 9113; grpc-go internal/transport/http2_server.go for keepalive and for connection shutdown.
 """
