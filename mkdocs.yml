@@ -41,11 +41,7 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.snippets:
       check_paths: true
-  - pymdownx.superfences:
-      custom_fences:
-        - name: mermaid
-          class: diagram
-          format: !!python/name:tools.docs.diagrams.render
+  - pymdownx.superfences
   - pymdownx.tabbed:
       alternate_style: true
   - pymdownx.tasklist:

@@ -62,7 +62,8 @@ def install(*group_names: str, extras: str = ALL_EXTRAS) -> None:
 def pytest(session: Session, *arguments: str, timeout: int = 300, env: dict[str, str] | None = None) -> None:
     """Run tests. Nothing is repeated here; see the marker `real_time` in pytest.ini."""
     options = "-q", f"--timeout={timeout}", "--dist=worksteal", "--durations=5", "-pno:cacheprovider"
-    session.run("python", "-m", "pytest", *options, *arguments, *session.posargs, env=env)
+    etcd = "--build-etcd", "--servers=bundled,etcd"  # a later --servers overrides this one
+    session.run("python", "-m", "pytest", *options, *etcd, *arguments, *session.posargs, env=env)
 
 
 # --- make test
@@ -108,7 +109,10 @@ def all_types(session: Session) -> None:
     """Check the tests and tools too, with mypy and pyright, and the package for macOS and Windows."""
     install("e2e")
     session.run("mypy", "--cache-dir=.mypy_cache/all", "coord", "tests", "benchmarks", "tools", "noxfile.py")
-    session.run("pyright", "--pythonpath", sys.executable)
+    if not shutil.which("node"):  # pyright would download one
+        session.error("pyright needs Node.js: apt-get install nodejs")
+    no_update_check = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
+    session.run("pyright", "--pythonpath", sys.executable, env=no_update_check)
     for platform in ("darwin", "win32"):
         session.run("mypy", f"--platform={platform}", f"--cache-dir=.mypy_cache/{platform}", "coord")
 
@@ -267,6 +271,13 @@ def macos(session: Session) -> None:
 
 
 @nox.session(tags=["release"])
+def h2spec(session: Session) -> None:
+    """Check the server's HTTP/2 with h2spec."""
+    install("test")
+    session.run("python", "-m", "tests.e2e.h2spec")
+
+
+@nox.session(tags=["release"])
 def schedules(session: Session) -> None:
     """Simulate 2,000 schedules of each recipe, of Raft and of whole members."""
     install("test")
@@ -321,6 +332,15 @@ def format_code(session: Session) -> None:
 
 
 @nox.session
+def coverage(session: Session) -> None:
+    """Report the lines that the unit and conformance tests execute, in the terminal and in build/coverage."""
+    install("test", "coverage")
+    sources = "--cov=coord", "--cov=recipes", "--cov=integrations"
+    reports = "--cov-report=term:skip-covered", "--cov-report=html:build/coverage"
+    pytest(session, COMPUTING, *UNIT, "tests/conformance", "-m", "not real_etcd and not slow", *sources, *reports)
+
+
+@nox.session
 def hooks(session: Session) -> None:
     """Install the Git hooks that format, lint and regenerate code on each commit."""
     install("test", "hooks")
@@ -332,6 +352,17 @@ def serve_docs(session: Session) -> None:
     """Serve the site at http://127.0.0.1:8000, and rebuild it on changes."""
     install("docs")
     session.run("python", "-m", "zensical", "serve")
+
+
+@nox.session
+def diagrams(session: Session) -> None:
+    """Draw the Mermaid diagrams in docs/assets/diagrams again. This needs npm and Chromium."""
+    browser = shutil.which("chromium") or session.error("the diagrams need Chromium: apt-get install chromium")
+    env = {"PUPPETEER_EXECUTABLE_PATH": browser, "PUPPETEER_SKIP_DOWNLOAD": "1"}
+    mermaid = "npx", "--yes", "@mermaid-js/mermaid-cli@11.17.1", "--configFile=tools/docs/mermaid.json"
+    for source in sorted(Path("docs/assets/diagrams").glob("*.mmd")):
+        files = f"--input={source}", f"--output={source.with_suffix('.svg')}"
+        session.run(*mermaid, "--backgroundColor=transparent", *files, *session.posargs, env=env)
 
 
 @nox.session

@@ -13,10 +13,13 @@ import pytest
 from hypothesis import settings
 
 from coord._system.processes import HANGUP
+from tests.support import golang
 from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
 from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
 from tests.support.timing import TooSlow
+
+collect_ignore = ["e2e"]  # runs only if it is named, because it needs more packages and programs
 
 _prefixes = itertools.count()
 
@@ -27,9 +30,14 @@ settings.load_profile("unhurried")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--servers",
-        default=f"bundled,{ETCD}",
+        default="bundled",
         help=f"comma list of servers that server tests run against: {', '.join(KINDS)}, {ETCD} (the newest release that"
-        f" is here), {CLUSTER} (three bundled ones, killed and restarted all the time); default bundled,{ETCD}",
+        f" is here), {CLUSTER} (three bundled ones, killed and restarted all the time); default bundled",
+    )
+    parser.addoption(
+        "--build-etcd",
+        action="store_true",
+        help="compile etcd and its tools for the tests that need them, instead of skipping; implied by --servers=etcd",
     )
     parser.addoption("--recipes", default="", help="recipes of tests/e2e/matrix, by commas or blanks (default: all)")
     parser.addoption("--keys", type=int, default=30_000, help="size of the requests in test_large_requests.py")
@@ -46,6 +54,10 @@ def pytest_configure(config: pytest.Config) -> None:
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL)
     config.pluginmanager.register(FaultInjector())
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    golang.skip_unbuilt = not (session.config.option.build_etcd or ETCD in session.config.option.servers)
 
 
 def chosen_kinds(config: pytest.Config) -> list[str]:

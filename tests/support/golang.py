@@ -2,7 +2,7 @@
 
 Each folder of `tests/etcd` is a Go module that pins one release. A program is built into `.etcd/` when it is first
 needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins a Kubernetes
-API server, which takes minutes to build; only `nox -s kubernetes` needs it.
+API server, which takes minutes to build; only `nox -s kubernetes` needs it. `tests/etcd/h2spec` pins h2spec.
 
     python -m tests.support.golang 3.7 3.6      # builds these releases now
 """
@@ -28,9 +28,12 @@ PACKAGES = {
     "common.test": "go.etcd.io/etcd/tests/v3/common",
     "e2e.test": "go.etcd.io/etcd/tests/v3/e2e",
     "kube-apiserver": "k8s.io/kubernetes/cmd/kube-apiserver",
+    "h2spec": "github.com/summerwind/h2spec/cmd/h2spec",
 }
 NEWEST = "3.7"
 NO_DEBUG_INFO = ("-gcflags=all=-dwarf=false", "-ldflags=-w")  # builds faster; stack traces do not need it
+
+skip_unbuilt = False  # set by tests/conftest.py, so that pytest compiles only on request
 
 
 class GoMissing(Exception):
@@ -59,6 +62,10 @@ def _built(name: str, release: str) -> tuple[Path, str]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if path.exists() and path.stat().st_mtime > max(each.stat().st_mtime for each in module.rglob("*")):
             return path, ""
+        if skip_unbuilt:
+            import pytest  # only here, to keep it out of the processes that the benchmarks measure
+
+            pytest.skip(f"{name} {release} is not built; pass --build-etcd to compile it")
         go = shutil.which("go")
         if go is None:
             return path, f"{name} {release} needs Go, which is not installed"

@@ -480,7 +480,8 @@ def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest
 
 
 def alive(kind: type[Any]) -> list[int]:
-    return [id(each) for each in gc.get_objects() if isinstance(each, kind)]
+    # isinstance reads `__class__`, which evaluates the lazy objects that Django's tests leave behind.
+    return [id(each) for each in gc.get_objects() if issubclass(type(each), kind)]
 
 
 @pytest.mark.parametrize("begins", [False, True])
