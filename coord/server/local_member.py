@@ -280,7 +280,7 @@ class LocalMember:
             self.snapshot_receiver.fetch(offer)
 
     async def defragment(self) -> None:
-        """Return the database's free pages to the file system, while continuing to serve requests.
+        """Return the database's unused space to the file system, while continuing to serve requests.
 
         Raises:
             Refused: If a snapshot is being sent, or there is no space for a copy of the database.
@@ -290,7 +290,7 @@ class LocalMember:
         await self._disk.flusher.flush_all()
         async with self._disk.flusher.paused() as worker:
             try:
-                await worker.call(self._disk.backend.copy_without_free_pages)
+                await worker.call(self._disk.backend.write_copy)
             except StorageError as error:
                 raise Refused(Status(RESOURCE_EXHAUSTED, str(error))) from error
             try:
@@ -298,6 +298,8 @@ class LocalMember:
             except Exception as error:
                 self.replica.fatal(error)  # the database may be closed, or revert to the old file after a crash
                 raise
+            finally:
+                await worker.call(self._disk.backend.finish_copy)
             if not adopted:
                 raise Refused(_IN_USE)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import lmdb
 
-from coord._system.files import SPARSE_MAPS, make_private_directory, open_private
+from coord._system.files import REPLACES_OPEN_FILES, SPARSE_MAPS, make_private_directory, open_private
 from coord.server.runtime.invariant import invariant
 from coord.server.storage.backend import FORMAT, Bucket
 from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
@@ -41,8 +41,8 @@ def default_map_size(quota: int) -> int:
 class LmdbBackend:
     """The durable backend.
 
-    All methods must be called on the event loop thread. Only `FlushJob.run` and an open `DatabaseReader` may be used on
-    other threads.
+    All methods must be called on the event loop thread. Only `FlushJob.run`, `write_copy`, `finish_copy` and an open
+    `DatabaseReader` may be used on other threads.
 
     Attributes:
         applied: The last sealed (index, term). At startup, the position of the durable state.
@@ -72,6 +72,7 @@ class LmdbBackend:
         self._sizes = measure_sizes(environment, databases)
         self._job: FlushJob | None = None
         self._readers: set[object] = set()
+        self._replaced_file: int | None = None
 
     @classmethod
     def open(cls, files: Files, directory: Path, *, map_size: int = 0, overlay_limit: int = 0) -> LmdbBackend:
@@ -82,6 +83,7 @@ class LmdbBackend:
             BackendFailed: If LMDB cannot open it.
         """
         database_files = files.database(directory)
+        shutil.rmtree(database_files.directory / _COPY, ignore_errors=True)  # left over from a crash
         try:
             _create_lock_file(database_files.directory / "lock.mdb")
             environment = _open_environment(database_files, map_size or default_map_size(0))
@@ -224,18 +226,18 @@ class LmdbBackend:
         self._readers.add(token)
         return reader
 
-    def copy_without_free_pages(self) -> None:
-        """Write a copy for `adopt_copy`. Runs on a worker thread while flushes are suspended.
+    def write_copy(self) -> None:
+        """Write a densely packed copy for `adopt_copy`. Runs on a worker thread while flushes are suspended.
 
         Raises:
             BackendFull: If the copy cannot be written, most likely for lack of space. The database is unchanged.
         """
         copy = self._database_files.directory / _COPY
         try:
-            shutil.rmtree(copy, ignore_errors=True)  # left over from a crash
+            shutil.rmtree(copy, ignore_errors=True)
             copy.mkdir(mode=0o700)
-            self._environment.copy(str(copy), compact=True)
-            (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the environment's file mode
+            with self.database_reader() as reader:
+                _copy_records(reader, copy, self._sizes.in_use + _MAP_RESERVE)
             with open(copy / DATABASE_FILE, "r+b") as file:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:
@@ -243,23 +245,31 @@ class LmdbBackend:
             raise BackendFull(f"the database could not be copied: {error}") from error
 
     def adopt_copy(self) -> bool:
-        """Replace the database with the copy. If the old file is in use, remove the copy and return False.
+        """Replace the database with the copy. Return False if the old file is in use. Then call `finish_copy`.
 
         This blocks on a directory sync, because later flushes would be lost if a crash restored the old file.
         """
         directory = self._database_files.directory
         if self._readers or self._job is not None:
-            shutil.rmtree(directory / _COPY, ignore_errors=True)
             return False
         map_size = self._environment.info()["map_size"]
         self._read_transaction.abort()
         self._environment.close()
+        if REPLACES_OPEN_FILES:  # otherwise the rename would free the file's blocks, on the event loop
+            self._replaced_file = os.open(directory / DATABASE_FILE, os.O_RDONLY)
         RealFiles().replace_database(directory / _COPY, directory)
         self._environment = _open_environment(self._database_files, map_size)
         self._databases = _open_databases(self._environment)
         self._read_transaction = self._environment.begin()
         self._sizes = measure_sizes(self._environment, self._databases)
         return True
+
+    def finish_copy(self) -> None:
+        """Free the replaced file or the unused copy. Runs on a worker thread, because gigabytes take seconds."""
+        shutil.rmtree(self._database_files.directory / _COPY, ignore_errors=True)
+        if self._replaced_file is not None:
+            os.close(self._replaced_file)
+            self._replaced_file = None
 
     @property
     def in_use(self) -> bool:
@@ -301,6 +311,20 @@ class LmdbBackend:
         self._read_transaction.abort()
         self._environment.set_mapsize(max(2 * map_size, need))
         self._read_transaction = self._environment.begin()
+
+
+def _copy_records(reader: DatabaseReader, directory: Path, map_size: int) -> None:
+    """Write all records to a new database, without syncing it.
+
+    LMDB's own compacting copy keeps each page as it is, and deletions can leave all pages three quarters empty.
+    """
+    with lmdb.open(str(directory), map_size=map_size, max_dbs=len(Bucket), mode=0o600, sync=False, lock=False) as copy:
+        for bucket, database in _open_databases(copy).items():
+            for chunk in reader.chunks(bucket):
+                # A transaction keeps its pages in memory, so each chunk has its own.
+                with copy.begin(write=True) as transaction, transaction.cursor(database) as cursor:
+                    _, added = cursor.putmulti(chunk, append=True)
+                invariant(added == len(chunk), "the database's keys are out of order", bucket=bucket.value)
 
 
 def _create_lock_file(path: Path) -> None:

@@ -1,10 +1,12 @@
 from __future__ import annotations
 
 import errno
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -378,10 +380,56 @@ def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_pa
     backend.flush()
     before = set(tmp_path.iterdir())
     with backend.database_reader():
-        backend.copy_without_free_pages()
+        backend.write_copy()
         assert not backend.adopt_copy()
+    backend.finish_copy()
     assert set(tmp_path.iterdir()) == before
     assert backend.get(KEY, _key(2)) == b"v2"
+
+
+def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: LmdbBackend) -> None:
+    for bucket in Bucket:
+        backend.put(bucket, b"k" * 511, bucket.value.encode())
+    keys = [_key(number) for number in range(4 * CHUNK)]
+    backend.put_many(KEY, keys, [key * 25 for key in keys])
+    backend.seal(1, 1)
+    backend.flush()
+    full = backend.size_in_use
+    for key in keys[1::3] + keys[2::3]:
+        backend.delete(KEY, key)
+    backend.seal(2, 1)
+    backend.flush()
+    before = [list(backend.scan(bucket)) for bucket in Bucket]
+    backend.write_copy()
+    assert backend.adopt_copy()
+    backend.finish_copy()
+    assert backend.size < full / 2
+    assert [list(backend.scan(bucket)) for bucket in Bucket] == before
+
+
+@pytest.mark.linux
+def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tmp_path: Path) -> None:
+    def is_open() -> bool:
+        return f"{tmp_path}/data.mdb (deleted)" in map(os.path.realpath, Path("/proc/self/fd").iterdir())
+
+    backend.write_copy()
+    assert backend.adopt_copy()
+    assert is_open()
+    backend.finish_copy()
+    assert not is_open()
+
+
+def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) -> None:
+    with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
+        _fill(backend, range(3), 1)
+        backend.flush()
+        before = set(tmp_path.iterdir())
+        with patch("os.fsync", side_effect=OSError(errno.ENOSPC, "full")), pytest.raises(BackendFull):
+            backend.write_copy()
+        assert (set(tmp_path.iterdir()), backend.in_use) == (before, False)
+        backend.write_copy()
+    with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
+        assert (set(tmp_path.iterdir()), backend.get(KEY, _key(2))) == (before, b"v2")
 
 
 def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path: Path) -> None:
