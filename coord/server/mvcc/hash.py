@@ -1,60 +1,15 @@
 """HashKV: an etcd-compatible checksum of the store up to a revision."""
 
-import struct
-from collections.abc import Callable, Iterator
-from functools import cache
+from collections.abc import Iterator
 from heapq import merge
-from importlib import import_module
 from typing import Final
 
 from coord.server.mvcc.records import main_revision
 from coord.server.mvcc.store import SLICE, Store
-from coord.server.runtime.steps import Steps
+from coord.server.runtime.steps import UNIT_BYTES, Steps
 
-_HASHED_PER_UNIT: Final = 32
-SLICE_BYTES: Final = 1 << 14
-"""The number of bytes hashed per step, which takes about 1 ms in pure Python."""
-_POLYNOMIAL: Final = 0x82F63B78
-
-
-@cache
-def _tables() -> tuple[list[int], list[int]]:
-    """Return the one-byte and two-byte CRC tables. They take 20 ms to build, so they are built on first use."""
-    by_byte = []
-    for byte in range(256):
-        value = byte
-        for _ in range(8):
-            value = value >> 1 ^ (_POLYNOMIAL if value & 1 else 0)
-        by_byte.append(value)
-    by_pair = []
-    for pair in range(1 << 16):
-        half = pair >> 8 ^ by_byte[pair & 0xFF]
-        by_pair.append(half >> 8 ^ by_byte[half & 0xFF])
-    return by_byte, by_pair
-
-
-def crc32c(crc: int, data: bytes) -> int:
-    """Extend a CRC-32C in pure Python, two bytes at a time."""
-    by_byte, by_pair = _tables()
-    crc ^= 0xFFFFFFFF
-    for pair in struct.unpack_from(f"<{len(data) // 2}H", data):
-        crc = crc >> 16 ^ by_pair[(crc ^ pair) & 0xFFFF]
-    if len(data) % 2:
-        crc = crc >> 8 ^ by_byte[(crc ^ data[-1]) & 0xFF]
-    return crc ^ 0xFFFFFFFF
-
-
-def _fastest_crc32c() -> Callable[[int, bytes], int]:
-    try:
-        module = import_module("google_crc32c")  # optional dependency; hashes at 1 GB/s
-    except ImportError:
-        return crc32c
-    extend: Callable[[int, bytes], int] = module.extend
-    return extend
-
-
-extend_crc32c: Final = _fastest_crc32c()
-"""Extends a CRC-32C: `extend_crc32c(crc, data)`."""
+_PURE_PYTHON_UNIT_BYTES: Final = 32
+_UNITS_PER_PART: Final = 512
 
 
 def hash_steps(store: Store, revision: int) -> Steps[int]:
@@ -66,17 +21,21 @@ def hash_steps(store: Store, revision: int) -> Steps[int]:
 
     Source: etcd server/storage/mvcc/hash.go.
     """
-    crc = extend_crc32c(0, b"key")
+    import google_crc32c
+
+    unit_bytes = UNIT_BYTES if google_crc32c.implementation == "c" else _PURE_PYTHON_UNIT_BYTES
+    part_bytes = _UNITS_PER_PART * unit_bytes
+    crc: int = google_crc32c.value(b"key")
     compacted = store.compact_revision
     with store.pinned():
         runs = yield from _surviving_keys(store, compacted, revision)
         for rev_key, record in _hashed_records(store, merge(*runs), compacted, revision):
-            crc = extend_crc32c(crc, rev_key)
+            crc = google_crc32c.extend(crc, rev_key)
             # A single value may be large, and hashing it in pure Python is slow.
-            for at in range(0, len(record), SLICE_BYTES):
-                part = record[at : at + SLICE_BYTES]
-                crc = extend_crc32c(crc, part)
-                yield 2 + len(part) // _HASHED_PER_UNIT
+            for at in range(0, len(record), part_bytes):
+                part = record[at : at + part_bytes]
+                crc = google_crc32c.extend(crc, part)
+                yield 2 + len(part) // unit_bytes
     return crc
 
 

@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.rpc_pb2 import Member
 from coord.errors import CoordError
-from coord.server.mvcc.hash import extend_crc32c
 from coord.server.mvcc.records import is_tombstone, main_revision, record_key
 from coord.server.mvcc.store import FINISHED_COMPACTION, SCHEDULED_COMPACTION
 from coord.server.state.machine import StateMachine
@@ -184,13 +183,15 @@ def read_status(database: bbolt.Database) -> BackupStatus:
     Raises:
         DamagedFile: If the snapshot is corrupt.
     """
+    import google_crc32c
+
     check_records(database)
     crc = revision = 0
     keys: set[bytes] = set()
     for bucket in database.buckets:
-        crc = extend_crc32c(crc, bucket)
+        crc = google_crc32c.extend(crc, bucket)
         for key, value in database.scan(bucket):
-            crc = extend_crc32c(crc, key + value)
+            crc = google_crc32c.extend(crc, key + value)
             if bucket == b"key":
                 revision = main_revision(key)
                 (keys.discard if is_tombstone(key) else keys.add)(record_key(value))

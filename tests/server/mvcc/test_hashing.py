@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import google_crc32c.python
+from google_crc32c import extend as crc32c
+
 from coord.server.mvcc.compaction import compact_steps
-from coord.server.mvcc.hash import crc32c, hash_steps
+from coord.server.mvcc.hash import hash_steps
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket
@@ -12,12 +15,16 @@ def digest(store: Store, revision: int) -> int:
     return finish(hash_steps(store, revision))
 
 
-def test_crc32c_has_the_value_of_its_standard():
-    # RFC 3720 B.4: 32 bytes of zeroes, and of 0xff
-    assert crc32c(0, b"\0" * 32) == 0x8A9136AA
-    assert crc32c(0, b"\xff" * 32) == 0x62A8AB43
-    assert crc32c(0, b"") == 0
-    assert crc32c(crc32c(0, b"1234"), b"56789") == crc32c(0, b"123456789") == 0xE3069283
+def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_steps(monkeypatch):
+    store = Store(MemoryBackend())
+    store.put(b"a", bytes(range(256)) * 400, 0)
+    store.commit()
+    compiled = digest(store, 2)
+    assert len(list(hash_steps(store, 2))) == 1
+    monkeypatch.setattr(google_crc32c, "implementation", "python")
+    monkeypatch.setattr(google_crc32c, "extend", google_crc32c.python.extend)
+    assert digest(store, 2) == compiled
+    assert list(hash_steps(store, 2))[:-1] == [514] * 6
 
 
 def test_it_covers_revision_keys_and_records_up_to_the_revision():
