@@ -24,6 +24,7 @@ _SECTIONS = {
     },
     "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
+_NANOSECONDS = 10**9
 _CRL_FLAGS = {"client-transport-security": "client-crl-file", "peer-transport-security": "peer-crl-file"}
 
 
@@ -33,7 +34,7 @@ def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> 
     The keys are flag names. Unknown keys are ignored, as in etcd, and reported to `warn`.
 
     Raises:
-        ConfigError: If the file cannot be read, or ignoring one of its keys would be unsafe.
+        ConfigError: If the file cannot be read, or one of its settings is unsafe to ignore or to apply.
 
     Source: etcd server/embed/config.go configYAML.
     """
@@ -53,6 +54,11 @@ def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> 
     for key, name, value in _settings(content):
         if name not in FLAGS:
             warn(f'ignoring the unrecognized setting "{key}" in {path}')  # its value may be a secret
+        elif name == "backup-interval" and type(value) is int and 0 < value < _NANOSECONDS:
+            # Continuous backups would rotate all earlier ones out within seconds.
+            raise ConfigError(
+                f'{key} in {path} needs a unit, as in "{key}: 1h" or "{key}: {value}s"; {value} alone means nanoseconds'
+            )
         elif value is not None:
             found[name] = _text(FLAGS[name].kind, value)
     for name, text in found.items():

@@ -316,6 +316,17 @@ def test_a_revocation_list_in_a_tls_section_is_refused(tmp_path: Path, port: str
         read(tmp_path, f"{port}-transport-security:\n  {key}: /x\n")
 
 
+def test_a_backup_interval_below_a_second_needs_a_unit(tmp_path: Path) -> None:
+    def interval(value: object) -> float:
+        return flags.build(read(tmp_path, f"backup-interval: {value}")).backup_interval_s
+
+    assert (interval(10**9), interval("500ms")) == (1, 0.5)
+    assert read(tmp_path, "backup-interval: 0") == {"backup-interval": "0ns"}
+    for value in (3600, 10**9 - 1):
+        with pytest.raises(ConfigError, match="backup-interval: 1h"):
+            interval(value)
+
+
 def test_require_auth_needs_client_certificates(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="requires --client-cert-auth"):
         flags.build(read(tmp_path, "require-auth: true\n"))
