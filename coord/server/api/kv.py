@@ -138,6 +138,8 @@ class KvApi:
         async with per_connection(ctx.call, _range_stream_slots):
             if self._auth.enabled:
                 self._auth.check_keys(ctx.identity, request.key, request.range_end)
+            else:
+                self._admit(ctx)
             parts = stream_parts(self._store, request, self._state.header_field)
             lane = per_connection(ctx.call, _lanes)[True]
             while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
@@ -224,6 +226,8 @@ class KvApi:
     def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest, reads: list[rpc_pb2.RangeRequest]) -> Reply:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
+        else:
+            self._admit(ctx)
         compares = request.compare[:]
         if _is_small(compares, reads) and not self._must_wait(ctx):
             return self._charged(self._state.read_txn(request))

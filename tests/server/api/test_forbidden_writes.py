@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import Mock
 
@@ -114,5 +115,29 @@ def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabled(
         for call in calls:
             with pytest.raises(Refused, match="serves only root"):
                 await call
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [(methods.KV_RANGE_STREAM, {"key": b"k"}), (methods.KV_TXN, {"success": [{"request_range": {"key": b"k"}}]})],
+)
+def test_a_permitted_read_is_admitted_again_after_it_has_waited(
+    monkeypatch: pytest.MonkeyPatch, method: Method, fields: dict[str, Any]
+) -> None:
+    async def scenario(bench: Bench) -> None:
+        await prepare(bench)
+        await bench.replica.propose(user="root", user_grant_role=pb.AuthUserGrantRoleRequest(user="ann", role="root"))
+        bench.table.authorizer = authenticator = Authenticator(bench.replica, None, certificates=True, required=True)
+        kv = KvApi(bench.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
+        bench.table.routes |= {route.method.path: route for route in kv.routes()}
+        barrier: Pending[None] = Pending()
+        monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
+        call = asyncio.ensure_future(start(bench, method, "ann", **fields))
+        await bench.replica.propose(user="root", auth_disable=pb.AuthDisableRequest())
+        barrier.resolve(None)
+        with pytest.raises(Refused, match="serves only root"):
+            await call
 
     run(scenario)
