@@ -72,16 +72,27 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
         except (ssl.SSLError, ValueError) as error:
             raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
     if tls.cert is not None and tls.key is not None:
-        _load_client_certificate(context, read_file(tls.cert), read_file(tls.key))
+        _load_client_certificate(context, tls.cert, tls.key)
     return context
 
 
-def _load_client_certificate(context: ssl.SSLContext, cert: bytes, key: bytes) -> None:
-    with secret_file(key + b"\n" + cert) as path:  # OpenSSL reads certificates only from files
-        try:
-            context.load_cert_chain(path, password=_no_passphrase)
-        except ssl.SSLError as error:
-            raise UsageError(f"cert and key cannot be used: {error.reason or error}") from error
+def _load_client_certificate(context: ssl.SSLContext, cert: PathOrPem, key: PathOrPem) -> None:
+    """OpenSSL reads only files. A combined copy also covers bytes, pipes, and a chain that is stored with the key."""
+    cert_pem, key_pem = read_file(cert), read_file(key)
+    try:
+        with secret_file(key_pem + b"\n" + cert_pem) as path:
+            _load_files(context, path, path)
+    except OSError:  # a read-only container may have no place for the copy
+        if any(isinstance(each, bytes) or not os.path.isfile(each) for each in (cert, key)):
+            raise
+        _load_files(context, os.fsdecode(cert), os.fsdecode(key))
+
+
+def _load_files(context: ssl.SSLContext, cert: str, key: str) -> None:
+    try:
+        context.load_cert_chain(cert, key, password=_no_passphrase)
+    except ssl.SSLError as error:
+        raise UsageError(f"cert and key cannot be used: {error.reason or error}") from error
 
 
 def _no_passphrase() -> str:

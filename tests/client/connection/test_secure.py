@@ -177,6 +177,19 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
         calls.close()
 
 
+def test_regular_files_need_no_temporary_directory(
+    authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (cert, key), (_, other_key) = authority.issue("own"), authority.issue("other")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    ssl_context(Tls(authority.ca, cert, key))
+    with pytest.raises(UsageError, match="cannot be used: KEY_VALUES_MISMATCH"):
+        ssl_context(Tls(authority.ca, cert, other_key))
+    with pytest.raises(FileNotFoundError, match="missing"):
+        ssl_context(Tls(authority.ca, cert, key.read_bytes()))
+
+
 def test_invalid_files(authority: Authority, tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     cert, key = authority.issue("own")
