@@ -79,12 +79,32 @@ def check_members(members: Sequence[ClusterMember], statuses: Sequence[ServerSta
         message = f"{len(missing)} of {len(voters)} members did not respond ({names}); quorum is {needed}"
         if (spare := len(voters) - len(missing) - needed) >= 0:
             message += f", so the cluster survives {spare or 'no'} more failure{'' if spare == 1 else 's'}"
-        commands = "; ".join(f"coord member remove {member.id:x}" for member in missing)
-        advice = (
-            "Restart or replace them. If they are running, check their --advertise-client-urls. "
-            f"If they are gone for good, run: {commands}"
-        )
+        advice = "Start them. If they are running, check the network and their --advertise-client-urls."
+        if spare >= 0 and _has_leader(statuses):  # a removal needs a quorum
+            commands = "; ".join(f"coord member remove {member.id:x}" for member in missing)
+            advice += f" If they are gone for good, run: {commands}"
         yield Finding("warning", "quorum", "cluster", "", message, advice)
+
+
+def quorum_advice(statuses: Sequence[ServerStatus]) -> str:
+    """Return what to do about a failed linearizable read, given the members' statuses after it."""
+    if _has_leader(statuses):
+        return "Some members report a leader. Check the endpoints, the members' load, and the network between them."
+    recover, restore = "run coord recover on a survivor", "restore a snapshot"
+    if statuses:
+        remedy = recover if statuses[0].coord_version else restore
+    else:
+        remedy = f"{recover} (on etcd, {restore})"
+    return (
+        "Start the members, and check the network between them: those that do not respond here may still be serving. "
+        f"Only if a majority is gone for good, {remedy}."
+    )
+
+
+def _has_leader(statuses: Sequence[ServerStatus]) -> bool:
+    """Voters are asked first, because a learner keeps reporting a leader that is gone."""
+    voters = [status for status in statuses if not status.learner]
+    return any(status.leader for status in voters or statuses)
 
 
 def check_cluster_ids(statuses: Sequence[ServerStatus]) -> Iterator[Finding]:
@@ -142,8 +162,8 @@ def check_unused_certificates(endpoint: Endpoint, tls: Tls, timeout: float | Non
             if connection.recv(1):  # in TLS 1.3, a rejection arrives only after the handshake
                 return []
         message = (
-            "client certificates are required, but authentication is disabled, so each of them has full access; "
-            "with --require-auth, only root is served"
+            "client certificates are required, but authentication is disabled: a server with --require-auth "
+            "serves only root, and any other gives every certificate full access"
         )
         advice = "Run coord cluster add-user for each application, or coord auth enable."
         return [Finding("warning", "authentication", "cluster", "", message, advice)]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 
 import pytest
 
 import coord
-from coord._client.operations.cluster_checks import check_status
-from coord._core.model import Header, ServerStatus
+from coord._client.operations.cluster_checks import check_members, check_status, quorum_advice
+from coord._core.model import ClusterMember, Header, ServerStatus
 from coord._wire.rpc_pb2 import PutRequest
 from coord.errors import SpaceExceeded
 from coord.server.server import Server
@@ -102,6 +103,17 @@ def test_a_member_with_different_data(tmp_path) -> None:
     run(tmp_path, scenario)
 
 
+def test_nothing_destructive_is_advised_if_only_the_doctor_cannot_reach_most_members() -> None:
+    members = [ClusterMember(id=number) for number in (1, 2, 3)]
+    statuses = [ServerStatus(Header(member_id=1), leader=2)]
+    [finding] = check_members(members, statuses)
+    assert not re.search("recover|restore|remove", finding.advice + quorum_advice(statuses))
+
+
+def advice(client: coord.Client) -> str:
+    return " ".join(each.advice for each in client.doctor(timeout=0.5))
+
+
 @pytest.mark.slow
 def test_lost_members(server_kind: str) -> None:
     with running_cluster(server_kind) as members:
@@ -117,5 +129,8 @@ def test_lost_members(server_kind: str) -> None:
             assert warning.advice.endswith(f"coord member remove {gone:x}")
             followers[1].kill()
             until(lambda: ("error", "quorum") in found(client, 0.5), "the quorum to be lost")
+            until(lambda: "Only if a majority is gone" in advice(client), "the survivor reports no leader")
+            remedies = re.findall("coord recover|restore|member remove", advice(client))
+            assert remedies == ["coord recover" if server_kind == "bundled" else "restore"]
         with coord.connect(leader.endpoint, user="root", password="secret") as client:  # a login needs a quorum
             until(lambda: found(client, 0.5) == {("error", "quorum")}, "the quorum is blamed instead of the member")

@@ -20,6 +20,7 @@ from coord._client.operations.cluster_checks import (
     check_status,
     check_uncompacted,
     check_unused_certificates,
+    quorum_advice,
 )
 from coord._client.operations.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS, _has_responded
 from coord._client.operations.findings import Finding
@@ -148,7 +149,9 @@ class Doctor:
                 run_blocking(backend.range(Get(b"coord/"), deadline=client_deadline(self._client, self._timeout)))
                 durations.append(backend.now() - started)
         except TRANSIENT as error:
-            advice = "Start a majority of the members and check the network between them, or restore a snapshot."
+            # Members notice a lost leader only after an election timeout, so their first answers may be outdated.
+            results = [self._status(self._asked[each.endpoint].url) for each in self._statuses]
+            advice = quorum_advice([each for each in results if isinstance(each, ServerStatus)] or self._statuses)
             self._findings.append(Finding("error", "quorum", "cluster", "", f"no quorum: {error}", advice))
             return False
         if min(durations) > SLOW_READ_SECONDS:
