@@ -24,6 +24,7 @@ from coord.server.run.local_cluster import LocalCluster
 if TYPE_CHECKING:
     from coord import Client
     from coord.cli.cluster_folder import ClusterFolder, Member
+    from coord.cli.shared_settings import Inheritance
 
 _POLL_SECONDS: Final = 0.2
 
@@ -47,7 +48,9 @@ _data_dir_option = click.option(
 
 @app.command(example="coord cluster init prod a=a.example.com b=b.example.com c=c.example.com")
 @_folder_argument
-@click.argument("members", metavar="NAME=HOST[:PORT]...", nargs=-1, required=True, help="At least three members.")
+@click.argument(
+    "members", metavar="NAME=HOST[:PORT]...", nargs=-1, required=True, help="Usually three or five members."
+)
 @_config_dir_option
 @_data_dir_option
 def init(folder: Path, members: tuple[str, ...], config_dir: PurePosixPath, data_dir: PurePosixPath) -> None:
@@ -60,6 +63,10 @@ def init(folder: Path, members: tuple[str, ...], config_dir: PurePosixPath, data
 
     parsed = [Member.parse(each) for each in members]
     files = ClusterFolder.create(folder, parsed, Directories(config_dir, data_dir))
+    if len(parsed) == 2:
+        output.problem(
+            "Warning: two members stop serving if either fails. Add a third with `coord cluster add-member`."
+        )
     output.line(f"Created {folder}. Keep it private, and back it up.")
     for member, file in zip(parsed, files, strict=True):
         _show_start(folder / member.name, member.url.host, file)
@@ -133,15 +140,30 @@ def _connect(options: Options, cluster: ClusterFolder, avoid: Member | None = No
 def add_member(folder: Path, member: str, config_dir: PurePosixPath, data_dir: PurePosixPath) -> None:
     """Create the certificate and configuration of another member.
 
-    This works offline, and updates the files of all members and users. The member joins the cluster when it is
-    started.
+    This works offline, and updates the files of all members and users. The member gets the settings that all others
+    share, and joins the cluster when it is started.
     """
     from coord.cli.cluster_folder import ClusterFolder, Directories, Member
 
     cluster, parsed = ClusterFolder.open(folder), Member.parse(member)
-    file = cluster.add_member(parsed, Directories(config_dir, data_dir))
-    _show_start(folder / parsed.name, parsed.url.host, file)
+    _show_inheritance(cluster.add_member(parsed, Directories(config_dir, data_dir)))
+    _show_start(folder / parsed.name, parsed.url.host, cluster.path_on_host(parsed.name))
+    if not cluster.joins_by_itself(parsed.name):
+        output.line(f"Without require-auth, a new member also needs this, as root: coord member add {parsed.peer_url}")
     _show_updates(cluster)
+
+
+def _show_inheritance(inheritance: Inheritance) -> None:
+    """Print only names, because a value may be a secret."""
+    if names := ", ".join([*inheritance.copied, *inheritance.files]):
+        output.line(f"Copied from the other members: {names}")
+    if names := ", ".join(inheritance.left_out):
+        output.problem(f"Warning: left out settings that differ between the members or belong to only one: {names}")
+    if names := ", ".join(dict.fromkeys(inheritance.without_file)):
+        output.problem(
+            "Warning: left out the files of these settings, because they are missing from the members' folders or "
+            f"differ between them. Provide them before you start the member: {names}"
+        )
 
 
 @app.command(example="coord cluster remove-member prod c --yes")
@@ -170,7 +192,8 @@ def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
             raise UsageError(f"{folder} has no member named {name}, and no quorum is reachable: {error}") from error
         output.problem(f"Warning: no quorum is reachable: {error}")
         confirm(f"Remove {name} only from the files, for a restore or a recovery?", yes=yes)
-        output.line(f"The cluster still counts {name}. If it regains its quorum, repeat this command.")
+        output.line(f"The cluster still counts {name}. If it regains its quorum by itself, repeat this command.")
+        output.line(f"After a restore or a recovery, {name} must never start again with its data.")
     else:
         # A member from `coord member add` has no name until it starts.
         found = [each for each in listed if each.name == name or (member and str(member.peer_url) in each.peer_urls)]

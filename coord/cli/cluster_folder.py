@@ -23,13 +23,17 @@ from coord._client.user_folder import SETTINGS_FILE
 from coord._system.files import sync_directory
 from coord.cli import certificates
 from coord.cli.certificates import REPLACE_KEYS, write_private
+from coord.cli.shared_settings import Inheritance, MemberFiles, flatten, inherit
 from coord.errors import UsageError
+from coord.server.config.flags import TRUE
 from coord.server.config.urls import Url, parse_url
 
 _SERVER_FILE: Final = "server.yaml"
 _NAME: Final = re.compile(r"[a-z0-9_][a-z0-9_-]{0,49}")
 _HOST_NAME: Final = re.compile(r"([a-z0-9_-]{1,63}\.)*(?!\d+$)[a-z0-9_-]{1,63}")
-_MIN_MEMBERS: Final = 3
+_IGNORE_FILE: Final = ".gitignore"
+_IGNORE_ALL: Final = b"# This folder contains private keys.\n*\n"
+_MIN_MEMBERS: Final = 2
 _MAX_PORT: Final = 65533
 
 
@@ -86,39 +90,48 @@ class ClusterFolder:
 
     @classmethod
     def open(cls, path: Path) -> ClusterFolder:
-        """Return an existing folder, after checking that it has the keys of the CAs."""
+        """Return an existing folder, after checking that it has the keys of the CAs and no copy of a subfolder."""
         for key in (path / "ca" / "members.key", path / "ca" / "users.key"):
             if not key.exists():
                 raise UsageError(f"{key} is missing; name the folder that `coord cluster init` created")
-        return cls(path)
+        folder = cls(path)
+        copies = [name for name in folder._names_with(_SERVER_FILE) if folder._load_server(name).get("name") != name]
+        copies += [name for name in folder._names_with(SETTINGS_FILE) if not _NAME.fullmatch(name)]
+        if copies:
+            raise UsageError(
+                f"{path / copies[0]} is not named after its member or user; if it is a copy, move it out of {path}"
+            )
+        return folder
 
     @classmethod
     def create(cls, path: Path, members: Sequence[Member], directories: Directories) -> list[PurePosixPath]:
         """Create the folder of a new cluster. Return the path that each member's server.yaml must have on its host."""
         if len(members) < _MIN_MEMBERS:
-            raise UsageError("a cluster needs at least three members, so that it survives the loss of one")
+            raise UsageError("a cluster needs at least two members, and three to survive the loss of one")
         exists = path.exists()
-        if exists and any(path.iterdir()):
+        if exists and not all(map(_is_own_ignore_file, path.iterdir())):
             raise UsageError(f"{path} already exists and is not empty")
         if not path.parent.is_dir():
             raise UsageError(f"the folder {path.parent} does not exist")
         parent = path if exists else path.parent
         with tempfile.TemporaryDirectory(prefix=f".{path.name}-", dir=parent) as temporary:
             folder = cls(Path(temporary, "cluster"))
+            write_private(folder.path / _IGNORE_FILE, _IGNORE_ALL)
             certificates.create_ca(folder._members_ca)
             certificates.create_ca(folder._users_ca)
             folder.write_user("root", [str(each.url) for each in members], "")
             for member in members:
                 folder._check_member(member)
-                folder._write_member(member, members, directories)
+                folder._write_keys(member)
+                folder._write_server(member.name, _server_settings(member, members, directories))
             if exists:  # it may be a mount point or the working directory, which cannot be replaced
-                for name in ("root", *(each.name for each in members), "ca"):
-                    (folder.path / name).rename(path / name)
+                for name in (_IGNORE_FILE, "root", *(each.name for each in members), "ca"):
+                    (folder.path / name).replace(path / name)
             else:
                 folder.path.chmod(0o700)
                 folder.path.rename(path)
         sync_directory(parent)
-        return [cls(path)._path_on_host(each.name) for each in members]
+        return [cls(path).path_on_host(each.name) for each in members]
 
     def url(self, user: str) -> str:
         """Return the URL with which a user connects."""
@@ -130,6 +143,14 @@ class ClusterFolder:
             name: Member(name, parse_url(self._read_server(name)["advertise-client-urls"]))
             for name in self._names_with(_SERVER_FILE)
         }
+
+    def path_on_host(self, name: str) -> PurePosixPath:
+        """Return the path that a member's server.yaml must have on its host."""
+        return MemberFiles(self.path / name, self._read_server(name)).on_host / _SERVER_FILE
+
+    def joins_by_itself(self, name: str) -> bool:
+        """Return whether a member may add itself to the running cluster."""
+        return str(self._read_server(name).get("require-auth")) in TRUE
 
     def applications(self) -> dict[str, str]:
         """Return the prefix of each user other than root."""
@@ -154,19 +175,20 @@ class ClusterFolder:
         self._copy_ca(self._members_ca, self.path / name / "ca.crt")
         certificates.issue(self._users_ca, self.path / name / "tls", name)
 
-    def add_member(self, member: Member, directories: Directories) -> PurePosixPath:
-        """Write a member's subfolder, unless it exists, and list the member in all files. See `create`."""
+    def add_member(self, member: Member, directories: Directories) -> Inheritance:
+        """Write a member's subfolder, unless it exists, and list the member in all files."""
         members = self.members()
         if not members:
             raise UsageError(f"{self.path} has no folder of a member to join")
+        inheritance = Inheritance()
         if members.get(member.name) != member:
             self._check_member(member)
-            self._write_member(member, [*members.values(), member], directories)
+            inheritance = self._write_added_member(member, list(members.values()), directories)
         self._update_servers(self._names_with(_SERVER_FILE))
         for name in self._names_with(SETTINGS_FILE):
             user = self._read_client(name)
             self._write_client(name, user | {"endpoints": list(dict.fromkeys([*user["endpoints"], str(member.url)]))})
-        return self._path_on_host(member.name)
+        return inheritance
 
     def remove_member(self, member: Member) -> None:
         """Remove a member from all files, and delete its subfolder."""
@@ -195,13 +217,19 @@ class ClusterFolder:
         # Not glob(), which skips a folder that was given to the server's user, so that it would not be renewed.
         return sorted(each.name for each in self.path.iterdir() if each.is_dir() and each / file in each.iterdir())
 
-    def _read_server(self, name: str) -> dict[str, Any]:
+    def _load_server(self, name: str) -> dict[str, Any]:
         file = self.path / name / _SERVER_FILE
         try:
-            settings: dict[str, Any] = yaml.safe_load(file.read_bytes())
+            return {**yaml.safe_load(file.read_bytes())}
+        except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
+            raise UsageError(f"{file} must be a YAML map of settings") from error
+
+    def _read_server(self, name: str) -> dict[str, Any]:
+        file, settings = self.path / name / _SERVER_FILE, self._load_server(name)
+        try:
             parse_url(settings["advertise-client-urls"])
             parse_url(settings["initial-advertise-peer-urls"])
-        except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
+        except (KeyError, TypeError, ValueError) as error:
             raise UsageError(
                 f"{file} must have one URL in advertise-client-urls, and one in initial-advertise-peer-urls"
             ) from error
@@ -216,20 +244,12 @@ class ClusterFolder:
         except (KeyError, TypeError, ValueError) as error:
             raise UsageError(f"{file} must be JSON with endpoints and a namespace") from error
 
-    def _path_on_host(self, name: str) -> PurePosixPath:
-        return PurePosixPath(self._read_server(name)["peer-transport-security"]["key-file"]).with_name(_SERVER_FILE)
-
     def _update_servers(self, names: Sequence[str]) -> None:
         """Give these members the same list, so that they can found a cluster after a restore on any of them."""
         servers = {name: self._read_server(name) for name in names}
         listed = ",".join(f"{name}={each['initial-advertise-peer-urls']}" for name, each in servers.items())
         for name, settings in servers.items():
-            settings["initial-cluster"] = listed
-            # Files from 1.0.0 lack the first setting, and either of the others would block that founding.
-            settings.setdefault("require-auth", True)
-            settings.pop("join", None)
-            settings.pop("initial-cluster-state", None)
-            self._write_server(name, settings)
+            self._write_server(name, _upgraded(settings) | {"initial-cluster": listed})
 
     def _check_name(self, name: str, taken_by: Sequence[str]) -> None:
         if not _NAME.fullmatch(name):
@@ -258,7 +278,17 @@ class ClusterFolder:
     def _write_server(self, name: str, settings: dict[str, Any]) -> None:
         write_private(self.path / name / _SERVER_FILE, yaml.safe_dump(settings, sort_keys=False).encode())
 
-    def _write_member(self, member: Member, members: Sequence[Member], directories: Directories) -> None:
+    def _write_added_member(self, member: Member, others: Sequence[Member], directories: Directories) -> Inheritance:
+        self._write_keys(member)
+        new = MemberFiles(self.path / member.name, _server_settings(member, [*others, member], directories))
+        existing = [MemberFiles(self.path / each.name, _upgraded(self._read_server(each.name))) for each in others]
+        inheritance = inherit(new, existing, shares_host=any(map(member.shares_host, others)))
+        for name, content in inheritance.files.items():
+            write_private(new.folder / name, content)
+        self._write_server(member.name, new.settings)  # last, because it marks the subfolder as complete
+        return inheritance
+
+    def _write_keys(self, member: Member) -> None:
         folder = self.path / member.name
         # The peer port checks the caller's address. Debian resolves a host's own name to 127.0.1.1, so members on that
         # host call each other from 127.0.0.1.
@@ -266,17 +296,33 @@ class ClusterFolder:
         certificates.issue(self._members_ca, folder / "tls", f"member {member.name}", sorted(hosts))
         self._copy_ca(self._members_ca, folder / "ca.crt")
         self._copy_ca(self._users_ca, folder / "users-ca.crt")
-        if any(member.shares_host(other) for other in members if other != member):
-            own = Directories(directories.config / member.name, directories.data / f"data-{member.name}")
-        else:
-            own = Directories(directories.config, directories.data / "data")
-        self._write_server(member.name, _server_settings(member, members, own))
 
     def _copy_ca(self, ca: Path, target: Path) -> None:
         write_private(target, ca.with_suffix(".crt").read_bytes())
 
 
-def _server_settings(member: Member, members: Sequence[Member], directories: Directories) -> dict[str, Any]:
+def _is_own_ignore_file(file: Path) -> bool:
+    """`rm -r prod/*` leaves this file behind."""
+    return file.name == _IGNORE_FILE and file.read_bytes() == _IGNORE_ALL
+
+
+def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
+    """Add `require-auth`, which the files of 1.0.0 lack, and drop what would block founding after a restore."""
+    upgraded = {key: value for key, value in settings.items() if key not in ("join", "initial-cluster-state")}
+    spellings = (("client-cert-auth",), ("client-transport-security", "client-cert-auth"))
+    cert_auth = [value for key, value in flatten(settings).items() if key in spellings]
+    if cert_auth and str(cert_auth[-1]) in TRUE:
+        upgraded.setdefault("require-auth", True)
+    else:
+        upgraded.pop("require-auth", None)  # the server refuses it without client certificates
+    return upgraded
+
+
+def _server_settings(member: Member, members: Sequence[Member], parents: Directories) -> dict[str, Any]:
+    if any(member.shares_host(other) for other in members if other != member):
+        directories = Directories(parents.config / member.name, parents.data / f"data-{member.name}")
+    else:
+        directories = Directories(parents.config, parents.data / "data")
     url = member.url
     listen = url if url.host_is_ip or url.is_local else replace(url, host="0.0.0.0")
     metrics = [Url("http", listen.host, url.port + 2)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import stat
 import sys
 from datetime import timedelta
@@ -18,6 +19,8 @@ from cryptography import x509
 import coord
 from coord.cli import certificates, cluster_admin, cluster_folder
 from coord.errors import UsageError
+from coord.server.config import flags
+from coord.server.config.file import from_file
 from tests.cli.test_main import run
 
 MEMBERS = ("a=a.test", "b=192.0.2.2:3379", "c=[2001:db8::3]")
@@ -53,7 +56,106 @@ def test_init_accepts_names_and_addresses(capsys):
 
 def test_init_fills_an_empty_folder(capsys):
     assert run(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
-    assert sorted(each.name for each in Path().iterdir()) == ["a", "b", "c", "ca", "root"]
+    assert sorted(each.name for each in Path().iterdir()) == [".gitignore", "a", "b", "c", "ca", "root"]
+
+
+def test_init_warns_of_two_members_and_refuses_one(capsys):
+    assert run(capsys, "cluster", "init", "prod", "a=a")[0] == 2
+    code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b")
+    assert (code, "Add a third" in err) == (0, True)
+
+
+def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
+    ignore = Path("prod/.gitignore")
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    for each in Path("prod").glob("[a-z]*"):
+        shutil.rmtree(each)
+    assert run(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
+    assert "*" in ignore.read_text().splitlines()
+    ignore.unlink()
+    assert (run(capsys, "cluster", "add-member", "prod", "d=d")[0], ignore.exists()) == (0, False)
+
+
+def edit(names: str, changes: dict[str, Any]) -> None:
+    """Add settings to these members' files. ``{}`` in a value stands for the member's name."""
+    for name in names:
+        content = settings(name)
+        for key, value in changes.items():
+            section, _, inner = key.rpartition(".")
+            target = content.setdefault(section, {}) if section else content
+            target[inner] = value.format(name) if isinstance(value, str) else value
+        Path("prod", name, "server.yaml").write_text(yaml.safe_dump(content))
+
+
+@pytest.mark.parametrize(("host", "directory", "wal"), [("d", "/conf", "/secret"), ("h:2409", "/conf/d", None)])
+def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal):
+    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399")
+    shared = {
+        "backup-dir": "/secret",
+        "enable-grpc-gateway": True,
+        "peer-transport-security.skip-client-san-verification": True,
+        "socket-options.reuse-port": True,
+        "client-crl-file": "/etc/coord/{}/lists/users.crl",
+        "peer-crl-file": "/etc/coord/{}/members.crl",
+        "auth-token": "jwt,priv-key=/etc/coord/{}/jwt.key,sign-method=HS256",
+    }
+    own = {"force-new-cluster": True, "log-outputs": "/secret/{}", "listen-client-http-urls": "https://secret:1"}
+    edit("abc", shared | own | {"wal-dir": "/secret"})
+    edit("ab", {"backup-keep": 3})
+    for name in "abc":
+        for file, content in {"lists/users.crl": "same", "jwt.key": "same", "members.crl": name, "notes": ""}.items():
+            certificates.write_private(Path("prod", name, file), content.encode())
+    code, out, err = run(capsys, "cluster", "add-member", "prod", f"d={host}", "--config-dir=/conf")
+    added = settings("d")
+    assert (code, added["backup-dir"], added["enable-grpc-gateway"], added.get("wal-dir")) == (0, "/secret", True, wal)
+    assert added["peer-transport-security"]["skip-client-san-verification"] is added["socket-options"]["reuse-port"]
+    assert [added[key] for key in ("client-crl-file", "peer-crl-file", "auth-token")] == [
+        f"{directory}/lists/users.crl",
+        f"{directory}/members.crl",
+        f"jwt,priv-key={directory}/jwt.key,sign-method=HS256",
+    ]
+    assert Path("prod/d/lists/users.crl").read_text() == Path("prod/d/jwt.key").read_text() == "same"
+    assert not any(Path("prod/d", file).exists() for file in ("members.crl", "notes"))
+    assert all(key in out for key in shared)
+    assert all(key in err and key not in added for key in (*own, "backup-keep"))
+    assert err.rstrip().endswith(": peer-crl-file")
+    assert "secret" not in out + err
+
+
+def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
+    run(capsys, "cluster", "init", "prod", "a=a", "b=b")
+    shutil.rmtree("prod/b")
+    edit("a", {"auth-token": "jwt,priv-key=/etc/coord/tls.key", "data-dir": "/own"})
+    run(capsys, "cluster", "add-member", "prod", "d=d")
+    assert (settings("d")["name"], settings("d")["data-dir"]) == ("d", "/var/lib/coord/data")
+    assert len(set(files("tls.key").values())) == 3
+
+
+@pytest.mark.parametrize("require_auth", [None, True])
+def test_files_without_client_certificates_stay_valid(capsys, require_auth):
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    section = "client-transport-security"
+    edit("abc", {f"{section}.client-cert-auth": False, f"{section}.trusted-ca-file": None})
+    edit("abc", {"require-auth": require_auth})
+    assert "coord member add https://d:2380" in run(capsys, "cluster", "add-member", "prod", "d=d")[1]
+    for name in "abcd":
+        config = flags.build(from_file(f"prod/{name}/server.yaml"))
+        assert (config.require_auth, config.client_security.trusted_ca_file) == (False, "")
+
+
+@pytest.mark.parametrize(("name", "copy"), [("a", "a.bak"), ("a", "old"), ("root", "root.bak")])
+def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
+    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    path = shutil.copytree(Path("prod", name), Path("prod", copy))
+    before = files()
+    for words in (
+        "add-member prod d=d",
+        f"remove-member prod {copy} --yes",
+        "renew prod",
+        "add-user prod u --prefix /",
+    ):
+        code, _, err = run(capsys, "cluster", *words.split())
+        assert (code, str(path) in err, files()) == (2, True, before)
 
 
 def test_members_on_one_host_share_no_directory_or_port(capsys):
@@ -73,7 +175,6 @@ def test_members_on_one_host_share_no_directory_or_port(capsys):
 @pytest.mark.parametrize(
     ("third", "message"),
     [
-        ("--config-dir=/x", "at least three"),
         ("--data-dir=data", "absolute"),
         ("c", "NAME=HOST"),
         ("c=h:0", "invalid port"),

@@ -16,6 +16,18 @@ from coord._client.tls import Tls
 HERE = "subjectAltName=DNS:localhost,DNS:other.test,IP:127.0.0.1"
 
 
+def revocation_list(ca: Path, cert: Path) -> bytes:
+    """A list in DER format that revokes `cert`. The CA's key must be next to its certificate."""
+    issuer = x509.load_pem_x509_certificate(ca.read_bytes())
+    key = serialization.load_pem_private_key(ca.with_suffix(".key").read_bytes(), None)
+    serial = x509.load_pem_x509_certificate(cert.read_bytes()).serial_number
+    now = datetime.now(UTC)
+    one = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
+    revoked = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(one)
+    made = revoked.last_update(now).next_update(now + timedelta(days=1)).sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
+    return made.public_bytes(serialization.Encoding.DER)
+
+
 class Authority:
     """Issues certificates into a directory.
 
@@ -43,15 +55,8 @@ class Authority:
 
     def revoke(self, cert: Path) -> Path:
         """A revocation list with this certificate."""
-        issuer = x509.load_pem_x509_certificate(self.ca.read_bytes())
-        key = serialization.load_pem_private_key((self.home / "ca.key").read_bytes(), None)
-        serial = x509.load_pem_x509_certificate(cert.read_bytes()).serial_number
-        now = datetime.now(UTC)
-        one = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
-        revoked = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(one)
-        made = revoked.last_update(now).next_update(now + timedelta(days=1)).sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
         path = self.home / "revoked.crl"
-        path.write_bytes(made.public_bytes(serialization.Encoding.DER))
+        path.write_bytes(revocation_list(self.ca, cert))
         return path
 
     def tls(self, name: str = "client") -> Tls:

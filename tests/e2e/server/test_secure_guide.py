@@ -12,6 +12,7 @@ import pytest
 
 from tests.e2e.support.containers import Container, Host
 from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.revocation import request_version, revoke_a_certificate
 from tests.support.documents import ROOT
 from tests.support.waiting import until
 
@@ -19,6 +20,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
 
 PATIENCE = 90
 USER = 1000
+QUOTA = 3_000_000_000
 GUIDES = "".join((ROOT / f"docs/operations/{name}.md").read_text() for name in ("production", "secure-cluster"))
 MOVE_ASIDE, RESTORE, *_ = code_blocks("backups.md", "Restore a snapshot")
 
@@ -237,14 +239,26 @@ def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(sit
     site.check_visit("abc", 2)
     replace_the_founders_under_load(site)
     site.check_visit("def", 3)
+    check_the_founders_settings(site, "def")
     start_the_retired_hosts_empty(site)
     site.check_visit("def", 4)
     restore_on_an_added_member(site)
     site.check_visit("def", 5)
     recover_from_one_survivor(site)
     site.check_visit("fgh", 6)
+    check_the_founders_settings(site, "gh")
     replace_all_keys(site)
     site.check_visit("fgh", 7)
+
+
+def check_the_founders_settings(site: Site, names: str) -> None:
+    for name in names:
+        host = f"{name}.example.com"
+        assert [site.run(request_version(host, user)) for user in ("prod/root", "leaked")] == ["200", "000"]
+        site.members[name].wait_for("saved a backup", PATIENCE)
+        assert list(site.host.volume(f"disk-{name}").glob("backups/*.db"))
+        quota = site.run(f"curl -s http://{host}:2381/metrics | grep ^etcd_server_quota_backend_bytes")
+        assert float(quota.split()[1]) == QUOTA
 
 
 def renamed(command: str, old: str, new: str) -> str:
@@ -261,6 +275,9 @@ def migrate_from_a_single_server(site: Site) -> None:
     site.run(save, on=single)
     assert single.stop() == 0
     site.run(written("cluster init"))
+    revoke_a_certificate(site.home / "prod")
+    for file in site.home.glob("prod/*/server.yaml"):
+        file.write_text(f"{file.read_text()}backup-dir: /var/lib/coord/backups\nquota-backend-bytes: {QUOTA}\n")
     site.run_on_hosts("a", MOVE_ASIDE + RESTORE)
     site.start("abc")
     site.wait_until_ready("abc")
