@@ -12,12 +12,21 @@ spec:
       labels: {app.kubernetes.io/name: shop}
     spec:
       enableServiceLinks: false # they would add COORD_… variables
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
           image: coord:1.1.0
           command: [python, /srv/shop/app.py]
           env:
             - {name: COORD_ENDPOINTS, value: "file:///run/secrets/shop"}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: user, mountPath: /run/secrets/shop, readOnly: true}
             - {name: code, mountPath: /srv/shop, readOnly: true}

@@ -11,8 +11,10 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from copy import deepcopy
 from functools import partial, reduce
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -20,6 +22,7 @@ import yaml
 from coord.server.config.environment import variable
 from tests.e2e.support.containers import Container, Host
 from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.revocation import request_version, revoke_a_certificate
 from tests.support.servers import ROOT
 from tests.support.waiting import until
 
@@ -207,34 +210,45 @@ class StatefulSet:
         self.host, self.namespace = host, namespace
 
     def kustomize(self) -> None:
-        """Apply the patch in kustomization.yaml, and fill its volume from the Secrets."""
+        """Apply the patch in kustomization.yaml."""
+
+        def find(path: str) -> Any:
+            return reduce(lambda node, key: node[int(key) if key.isdigit() else key], path.split("/")[2:], self.spec)
+
         [patch] = yaml.safe_load((DEPLOY / "kustomization.yaml").read_text())["patches"]
         for step in yaml.safe_load(patch["patch"]):
-            *parents, last = step["path"].removeprefix("/spec/").split("/")
-            target = reduce(lambda node, key: node[int(key) if key.isdigit() else key], parents, self.spec)
+            parent, _, last = step["path"].rpartition("/")
+            value = deepcopy(find(step["from"])) if step["op"] == "copy" else step["value"]
             if last == "-":
-                target.append(step["value"])
+                find(parent).append(value)
             else:
-                target[last] = step["value"]
-        [volume] = self.pod["volumes"]
-        for secret in (each["secret"] for each in volume["projected"]["sources"]):
-            for item in secret["items"]:
-                file = self.host.volume(volume["name"]) / item["path"]
-                file.parent.mkdir(exist_ok=True)
-                shutil.copy(self.host.volume(secret["name"]) / item["key"], file)
+                find(parent)[last] = value
 
     def start(self, number: int) -> Container:
-        name, variables = f"coord-{number}", dict[str, str]()
+        for each in self.pod.get("initContainers", ()):
+            init = self._start(f"coord-{number}", each)
+            assert init.end(PATIENCE) == 0, init.text
+        return self._start(f"coord-{number}", self.container)
+
+    def _start(self, name: str, container: dict[str, Any]) -> Container:
+        def expand(text: str) -> str:
+            text = text.replace("/members/", "/srv/")  # nothing can be mounted directly below the root here
+            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+
+        variables: dict[str, str] = {}
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
-        for each in self.container["env"]:
-            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
-        mounts = {}
-        for each in self.container["volumeMounts"]:
-            own = f"/{variables[each['subPathExpr'].strip('$()')]}" if "subPathExpr" in each else name
-            mounts[each["mountPath"]] = self.host.volume(each["name"] + own)
+        for each in container["env"]:
+            variables[each["name"]] = expand(each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]])
+        secrets = {
+            each["name"]: each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if "secret" in each
+        }
+        mounts = {
+            expand(each["mountPath"]): self.host.volume(secrets.get(each["name"], each["name"] + name))
+            for each in container["volumeMounts"]
+        }
+        command = [expand(word) for word in container.get("command", ())] or COMMAND
         domain = f"{name}.{self.spec['serviceName']}.{self.namespace}.svc.cluster.local"
-        return self.host.start(domain, COMMAND, VARIABLES | variables, mounts, self.pod["securityContext"]["runAsUser"])
+        return self.host.start(domain, command, VARIABLES | variables, mounts, self.pod["securityContext"]["runAsUser"])
 
     def passes(self, pod: Container, kind: str) -> bool:
         probe = self.container[f"{kind}Probe"]
@@ -267,9 +281,9 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
 
 
 KUBECTL = """
-kubectl() {  # stores each Secret and ConfigMap as a folder
+kubectl() {  # stores each Secret and ConfigMap as a folder; as in a pod, a Secret's files are links
     case $2 in
-        secret) cp -r "${5#*=}" "$4" ;;
+        secret) rm -rf "$4"; mkdir "$4"; cp -r "${5#*=}" "$4/..data"; (cd "$4"; ln -s ..data/* .) ;;
         configmap) mkdir "$3"; cp "${4#*=}" "$3" ;;
     esac
 }
@@ -278,15 +292,21 @@ kubectl() {  # stores each Secret and ConfigMap as a folder
 
 def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Host) -> None:
     prelude = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60{KUBECTL}"
-    init, add_user, deploy, *_ = code_blocks("deployment.md", "A secure cluster")
+    init, add_user, deploy, save, replace_secrets, *_ = code_blocks("deployment.md", "A secure cluster")
     (host.home / "deploy").symlink_to(DEPLOY)
     assert host.succeeds("sh", "-ec", prelude + init)
+    revoke_a_certificate(host.home / "prod")
+    assert host.succeeds("sh", "-ec", prelude + replace_secrets)
     members = StatefulSet(host, "default")
     members.kustomize()
     pods = [members.start(number) for number in range(3)]
     for pod in pods:
         members.wait_until_ready(pod)
-    pods[0].run("sh", "-ec", prelude + add_user + deploy).check_returncode()  # where a forwarded port ends
+    pods[0].run("sh", "-ec", prelude + add_user + deploy + save).check_returncode()  # where a forwarded port ends
+    assert host.succeeds("sh", "-ec", prelude + replace_secrets)
+    for pod in pods:
+        requests = (prelude + request_version("127.0.0.1", user) for user in ("prod/root", "leaked"))
+        assert [pod.run("sh", "-ec", each).stdout for each in requests] == ["200", "000"]
 
     spec = yaml.safe_load((DEPLOY / "kubernetes-app.yaml").read_text())["spec"]["template"]["spec"]
     [app], [user, code] = spec["containers"], spec["volumes"]
