@@ -32,6 +32,11 @@ class KeyLabel(NamedTuple):
         return f"the {self.kind} of {self.name!r}"
 
 
+def explain(cause: str) -> str:
+    """Return the cause of a loss, followed by its explanation if it has one."""
+    return f"{cause} ({_EXPLANATIONS[cause]})" if cause in _EXPLANATIONS else cause
+
+
 def log_loss(label: str, cause: str, **facts: object) -> None:
     """Warn of a loss. `label` says what was lost, as in "lock 'stock'", and `facts` become fields of the record."""
     if cause in _EXPLANATIONS:

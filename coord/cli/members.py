@@ -64,6 +64,7 @@ def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool)
         initial_cluster = [f"{member.name or 'NAME'}={url}" for member in all_members for url in member.peer_urls]
         output.line(f"added {added.id:x} as a {'voter' if voter else 'learner'}")
         output.line(f"start it with --initial-cluster={','.join(initial_cluster)} --initial-cluster-state=existing")
+        output.line("with --join or a server.yaml from `coord cluster`, the bundled server needs neither flag")
         if learner:
             output.line(f"when it has caught up, promote it with: coord member promote {added.id:x}")
         elif not voter:

@@ -22,6 +22,7 @@ from coord._client.leases.requests import Backoff, Grant, KeeperContext, Renew, 
 from coord._core import fork
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseGrant, LeaseState
+from coord._core.ownership_log import explain
 from coord._core.waiting import Listeners
 from coord._wire import statuses
 from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, OutcomeUnknown, RequestRefused
@@ -146,7 +147,7 @@ class LeaseSession:
 
     def loss(self) -> LeaseLost:
         """Return the error describing how this session was lost."""
-        text = f"lease {self.lease:x} was lost: {self._cause}"
+        text = f"lease {self.lease:x} was lost: {explain(self._cause)}"
         error = LeaseLost(text, cause=self._cause, lease=self.lease)
         error.__cause__ = self.last_error
         return error

@@ -200,9 +200,7 @@ def recover_log(
 
     wal, recovered = Wal.open(files, path, segment_size=segment_size, check=check)
     if recovered.torn_bytes:
-        _log.warning(
-            "removed an unfinished write from the end of the log; it was never acknowledged", bytes=recovered.torn_bytes
-        )
+        _log.warning("removed an unfinished write from the end of the log", bytes=recovered.torn_bytes)
     return wal, recovered
 
 
