@@ -146,7 +146,7 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
 @pytest.mark.parametrize(("name", "copy"), [("a", "a.bak"), ("a", "old"), ("root", "root.bak")])
 def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
     run(capsys, "cluster", "init", "prod", *UNREACHABLE)
-    path = shutil.copytree(Path("prod", name), Path("prod", copy))
+    path = shutil.copytree(Path("prod", name), Path("prod", copy), copy_function=shutil.copy)  # Wine lacks copy2
     before = files()
     for words in (
         "add-member prod d=d",
