@@ -27,6 +27,7 @@ class KeyLabel(NamedTuple):
 
     kind: str
     name: str
+    id: str | None = None  # only if the application chose it, so that another process may have the same
 
     def __str__(self) -> str:
         return f"the {self.kind} of {self.name!r}"
@@ -48,9 +49,16 @@ def log_loss(label: str, cause: str, **facts: object) -> None:
 
 def log_recovery(label: KeyLabel | None, key: bytes) -> None:
     """Log that a key which the client maintains is in the store again."""
-    kind, name = label or ("key", as_text(key))
+    kind, name = (label.kind, label.name) if label else ("key", as_text(key))
     extra = log_fields(event="restored", kind=kind, name=name)
     log_queue.add(logger, logging.INFO, "%s has been restored", str(label or f"the key {key!r}"), extra=extra)
+
+
+def log_duplicate(label: KeyLabel) -> None:
+    """Warn that another process maintains the same key."""
+    text = "%s shares the id %r with another process; only one of them is listed"
+    extra = log_fields(event="duplicate", **label._asdict())
+    log_queue.add(logger, logging.WARNING, text, str(label), label.id, extra=extra)
 
 
 def log_election(name: str, term: int) -> None:

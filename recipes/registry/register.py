@@ -50,7 +50,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
         ttl: How many seconds the registration outlives a crashed process.
-        id: An ID that is unique within the service. Random by default.
+        id: An ID that is unique within the service. Random by default. Processes that share one log a warning.
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
         check_every: The interval in seconds between calls to `check`.
@@ -102,7 +102,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
             async_check_callback(check, [])
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
-        super().__init__(client, instance, KeyLabel("registration", service), ttl, timeout)
+        super().__init__(client, instance, KeyLabel("registration", service, id), ttl, timeout)
 
     @property
     def instance(self) -> Instance:

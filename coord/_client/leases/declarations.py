@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from coord._client.leases.duplicates import DuplicateDetector
 from coord._client.leases.renewal import LeaseSession
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord._core.error_groups import TRANSIENT
@@ -80,6 +81,7 @@ class Declaration:
         revision: Upper bound on the revisions of our acknowledged puts.
         last_error: The error of the last request, reported if a caller times out.
         shutdown_final_value: The final value to write if the key is still kept when the keeper is closed.
+        duplicates: Set if the label has an ID.
     """
 
     def __init__(
@@ -118,6 +120,7 @@ class Declaration:
         self.last_error: CoordError | None = None
         self.shutdown_final_value: bytes | None = None
         self._label = label
+        self.duplicates = DuplicateDetector(label, shared=shared) if label and label.id else None
         self._loss_logged = self._refusal_logged = False
         self._listeners = Listeners()
         self._backoff = Backoff(first=0.1, limit=2.0)
@@ -233,15 +236,20 @@ class Declaration:
 
         A key with another value or lease is left alone. Otherwise two processes would keep overwriting each other.
         """
-        if found is None and self.settled and self.revision == revision:
+        if not self.settled or self.revision != revision:
+            return
+        own_put_may_arrive = self._late_until > -math.inf
+        if found is None:
             self._stored = None
             self.report_loss("revoked")
+        elif self.duplicates and (lease := self.lease) and found.mod_revision > revision and not own_put_may_arrive:
+            self.duplicates.key_rewritten(found, lease, self._version.value)
 
     def report_loss(self, cause: str) -> None:
         """Log that a key that had been stored was lost, once until it is restored."""
         if self._label and self.revision and not self._loss_logged:
             self._loss_logged = True
-            log_loss(str(self._label), cause, **self._label._asdict())
+            log_loss(str(self._label), cause, kind=self._label.kind, name=self._label.name)
 
     def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
@@ -282,6 +290,9 @@ class Declaration:
 
     def poll(self, now: float, requests: list[Request]) -> None:
         """Issue the put or deletion that is due."""
+        if self.duplicates and (touch := self.duplicates.touch):
+            self.duplicates.touch = None
+            requests.append(Commit(lambda *_: None, now, now + REQUEST_SECONDS, touch))
         if now < self.wake_at():
             return
         session = self.session

@@ -45,6 +45,7 @@ class _GuardedKey:
 class _Check(NamedTuple):
     key: bytes
     handle: Callable[[KeyValue | None], None]
+    keys_only: bool = True  # etcd 3.7 then omits the lease too
 
 
 class KeyChecker:
@@ -82,7 +83,7 @@ class KeyChecker:
             self._begin_round(now, [each for each in sessions if each.check_due], declarations)
         if self._batches:
             batch, self._in_flight = self._batches.popleft(), True
-            txn = Txn(then=tuple(Get(each.key, keys_only=True) for each in batch))
+            txn = Txn(then=tuple(Get(each.key, keys_only=each.keys_only) for each in batch))
             requests.append(Commit(partial(self._done, batch), now, now + CALL_SECONDS, txn))
 
     def _begin_round(self, now: float, sessions: Sequence[LeaseSession], declarations: Sequence[Declaration]) -> None:
@@ -95,7 +96,7 @@ class KeyChecker:
             if each.ticket.session in live and each.expected and now - each.since >= MINIMUM_AGE
         ]
         declared = [
-            _Check(each.key, partial(each.key_read, each.revision))
+            _Check(each.key, partial(each.key_read, each.revision), keys_only=each.duplicates is None)
             for each in declarations
             if each.checked and each.session in live and each.settled
         ]

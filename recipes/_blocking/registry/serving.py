@@ -194,6 +194,8 @@ class Serving(Checked):
             options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True
+            # Servers behind one advertised address share the default ID, and that is no mistake.
+            registration._label = registration._label._replace(id=self._options.get("id"))
             if takes_over:
                 registration._inherit_health(backend)
             with registration:

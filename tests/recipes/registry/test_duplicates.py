@@ -1,0 +1,56 @@
+"""Processes that register the same ID."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import coord
+from coord._core.log_queue import log_queue
+from tests.support.direct_backend import Sandbox
+from tests.support.waiting import PATIENCE
+
+
+def run_for(seconds: int, *clients: Any) -> None:
+    for _ in range(seconds):
+        clients[0].sandbox.clock.advance(1)
+        for client in clients:
+            client.keep()
+
+
+def register(client: Any, port: int) -> coord.Registration:
+    return coord.Registration(client, "orders", f"127.0.0.1:{port}", id="one").open()
+
+
+def warned_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
+    log_queue.flush(PATIENCE)
+    return [vars(each)["coord_id"] for each in caplog.records if "shares the id" in each.getMessage()]
+
+
+def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCaptureFixture) -> None:
+    sandbox = Sandbox()
+    clients = [sandbox.client() for _ in range(3)]
+    *_, last = [register(client, port) for port, client in enumerate(clients, 1)]
+    read = coord.ops.Txn(then=(coord.ops.Get(last.instance.key),))
+    run_for(12, *clients)
+    stored = sandbox.server.txn(read).range(0).items[0]
+    assert warned_ids(caplog) == ["one"] * 3
+    assert b"127.0.0.1:3" in stored.value
+    run_for(60, *clients)
+    assert warned_ids(caplog) == ["one"] * 3
+    assert sandbox.server.txn(read).range(0).first == stored
+    last.close()
+    assert sandbox.server.txn(read).range(0).first is None
+
+
+def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    sandbox = Sandbox()
+    dead, restarted = sandbox.client(), sandbox.client()
+    register(dead, 1)
+    dead.reachable = False
+    registration = register(restarted, 1)
+    run_for(30, restarted)
+    registration.update(weight=2)
+    run_for(30, restarted)
+    assert warned_ids(caplog) == []
