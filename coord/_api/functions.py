@@ -643,7 +643,7 @@ def register(
         weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
         ttl: How many seconds the registration outlives a crashed process.
-        id: An ID that is unique within the service. Random by default.
+        id: An ID that is unique within the service. Random by default. Processes that share one log a warning.
         check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
         check_every: The interval in seconds between calls to `check`.
@@ -917,7 +917,8 @@ def config(
             TypedDict from `typing_extensions`.
         defaults: Default values, as a mapping or an instance of the model. Without a model, they also give the types
             of their fields.
-        file: The path of a TOML, JSON or YAML file with additional values. It is read once.
+        file: The path of a TOML, JSON or YAML file with additional values. It is read once. Without a model, its
+            types are hints for the fields to which `defaults` give none.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
         cache_file: The path of a file that stores the last valid state. It is used at startup if the server is

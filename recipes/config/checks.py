@@ -85,7 +85,8 @@ def _problem(schema: Any, text: str) -> str | None:
     """Return why a process with this schema rejects the text, or None if it may accept it."""
     if schema is False:
         return "no such field"
-    return _value_problem(schema, decode(text, Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema))))
+    leaf = Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema), quoted=schema.get("x-quoted") is True)
+    return _value_problem(schema, decode(text, leaf))
 
 
 def _value_problem(schema: Any, value: Any) -> str | None:

@@ -94,7 +94,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             TypedDict from `typing_extensions`.
         defaults: Default values, as a mapping or an instance of the model. Without a model, they also give the types
             of their fields.
-        file: The path of a TOML, JSON or YAML file with additional values. It is read once.
+        file: The path of a TOML, JSON or YAML file with additional values. It is read once. Without a model, its
+            types are hints for the fields to which `defaults` give none.
         env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
             field ``db/host``. The variables are read once.
         cache_file: The path of a file that stores the last valid state. It is used at startup if the server is
@@ -263,7 +264,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     def _layers(self) -> Layers:
         text = "%s: the stored key %r is not a field of the model and is ignored"
         warn_once = functools.cache(functools.partial(logger.warning, text, self._label))
-        return Layers(self._model, self._schema, read_layers(self._schema, *self._sources), warn_once)
+        return read_layers(self._model, self._schema, *self._sources, warn_once)
 
     def _restore(self, follower: ConfigMirror[T]) -> str:
         if follower.snapshot.valid:

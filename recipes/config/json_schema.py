@@ -4,8 +4,8 @@ pydantic's own generator is not used. Its schemas contain default values and exa
 describe what a field should look like, not everything that it accepts. Here, a constraint is included only if a value
 that violates it is certain to be rejected. A field whose input passes through a custom validator first has none.
 
-Secrets are marked ``writeOnly``. ``x-text`` marks a field that is stored as plain text instead of JSON.
-``x-entries`` has the types of the entries of a map in the defaults.
+Secrets are marked ``writeOnly``. ``x-text`` marks a field that is stored as plain text instead of JSON, and
+``x-quoted`` a string that may be either. ``x-entries`` has the types of the entries of a map in the defaults.
 """
 
 from __future__ import annotations
@@ -107,7 +107,8 @@ class _Walk:
         if description := core.get("metadata", {}).get("pydantic_js_updates", {}).get("description"):
             found["description"] = str(description)
         if isinstance(node, Leaf):
-            found |= {name: True for name, marked in (("x-text", node.text), ("writeOnly", node.secret)) if marked}
+            marks = {"x-text": node.text, "x-quoted": node.quoted, "writeOnly": node.secret}
+            found |= {name: True for name, marked in marks.items() if marked}
         return found
 
     def _convert(self, core: CoreSchema, node: Node | None) -> JsonSchema:

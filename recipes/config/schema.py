@@ -16,6 +16,9 @@ etcd stores strings, whereas fields are typed. Values are converted as follows:
   when it writes them.
 - ``null`` means None in nullable fields.
 
+A field whose type is a ``type`` alias is written as one JSON value, because coord 1.1 reads nothing else there. It is
+also read in the form of the type that the alias names.
+
 This module does no I/O.
 """
 
@@ -30,6 +33,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import timedelta
 from enum import Enum
 from functools import lru_cache
+from pathlib import PurePath
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -49,6 +53,7 @@ from typing import (
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
 from coord.recipes._base.views.frozen import FrozenDict, FrozenList, FrozenSet
+from coord.recipes.config.type_aliases import resolve_alias
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -71,6 +76,7 @@ class Leaf:
         bytes_mode: How the model encodes bytes in JSON.
         secret: True if the value is or contains a secret type.
         like: The type of the field's default, if there is no model.
+        quoted: True for a string that is written as JSON, but may also be stored as plain text.
     """
 
     text: bool = False
@@ -78,6 +84,7 @@ class Leaf:
     bytes_mode: BytesMode = "utf8"
     secret: bool = False
     like: Any = None
+    quoted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +102,7 @@ class Record:
         bytes_mode: How the model encodes bytes in such a map.
         like: `dict` if there is no model and the field's default is a mapping.
         default: Returns the value that the enclosing model gives this field by default.
+        via_alias: True if its type is a ``type`` alias. Keys below it are read, but not written.
     """
 
     fields: Mapping[str, Node] = field(default_factory=dict)
@@ -107,6 +115,7 @@ class Record:
     bytes_mode: BytesMode = "utf8"
     like: Any = None
     default: Callable[[], Any] | None = None
+    via_alias: bool = False
 
 
 Node = Leaf | Record
@@ -124,11 +133,12 @@ def schema_of(model: Any) -> Record:
     Raises:
         UsageError: If it is not a supported kind of model.
     """
+    model = resolve_alias(model)
     if model is dict:
         return UNTYPED
     root = _root_type(model)
     found = UNTYPED if (get_origin(root) or root) in (dict, Mapping) else _node(model, ())
-    if isinstance(found, Leaf):
+    if isinstance(found, Leaf) or found.via_alias:
         if root is model:
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         found = Record({"root": found}, closed=True, wraps_root=True)
@@ -224,6 +234,9 @@ def _node(kind: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode = "utf8")
     if len(single) != 1:
         return Leaf(bytes_mode=bytes_mode, secret=_has_secret(kind))
     nullable, whole, arguments = len(members) > 1, get_origin(single[0]) or single[0], get_args(single[0])
+    if (named := resolve_alias(single[0])) is not single[0]:
+        node = _alias_node(named, enclosing, bytes_mode)
+        return replace(node, nullable=nullable or node.nullable)
     if (record := _record(single[0], enclosing)) is not None:
         return replace(record, nullable=nullable)
     if isinstance(whole, type) and issubclass(whole, Mapping):
@@ -232,7 +245,22 @@ def _node(kind: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode = "utf8")
     return Leaf(is_text(single[0]), nullable, bytes_mode, _has_secret(kind))
 
 
+def _alias_node(named: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode) -> Node:
+    node = _node(named, enclosing, bytes_mode)
+    if isinstance(node, Record):
+        return replace(node, is_map=True, via_alias=True, bytes_mode=bytes_mode)
+    # Other types that are stored as text, such as dates and custom classes, may give JSON a meaning of its own.
+    only_text = node.text and (node.secret or any(map(_is_string, union_members(strip_annotations(named)))))
+    return replace(node, text=False, quoted=node.quoted or only_text)
+
+
+def _is_string(kind: Any) -> bool:
+    kind = strip_annotations(kind)
+    return get_origin(kind) is Literal or (isinstance(kind, type) and issubclass(kind, str | bytes | PurePath | Enum))
+
+
 def _has_secret(kind: Any) -> bool:
+    kind = resolve_alias(kind)
     return hasattr(get_origin(kind) or kind, "get_secret_value") or any(map(_has_secret, get_args(kind)))
 
 
@@ -279,7 +307,8 @@ def decode(text: str, leaf: Leaf) -> Any:
         return None
     value = text if leaf.text else json_or_text(text)
     # Programs without these defaults quote a string that looks like JSON, and store None as null.
-    return text if leaf.like is not None and is_text(leaf.like) and not isinstance(value, str | None) else value
+    is_string = leaf.quoted or (leaf.like is not None and is_text(leaf.like))
+    return text if is_string and not isinstance(value, str | None) else value
 
 
 def conform(value: Any, node: Node | None, path: str) -> Any:

@@ -7,13 +7,14 @@ import logging
 import os
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from coord.errors import ConfigInvalid, UsageError
 from coord.recipes._base.names import check_text
+from coord.recipes.config.hints import Hints, hinted_values, hints_of
 from coord.recipes.config.schema import (
     UNTYPED,
     OnUnknownField,
@@ -65,12 +66,14 @@ class Layers:
         schema: Its fields.
         below: The layers, lowest first.
         on_unknown: Called with the paths of stored keys that are not fields.
+        hints: The types that the file suggests.
     """
 
     model: Any
     schema: Record
     _below: tuple[Layer, ...]
     _on_unknown: OnUnknownField
+    _hints: Hints = field(default_factory=dict)
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
         """Build the model instance from the stored values on top of the layers.
@@ -89,6 +92,8 @@ class Layers:
             UsageError: If a requested value would not be read back unchanged.
         """
         values, _ = self._merge(texts)
+        hinted = hinted_values(texts, self._hints)  # a hint may convert a value, but never refuses one
+        requested = {path: value for path, value in requested.items() if path not in hinted}
         # A model with its own sources, such as settings, would hide an invalid value that this process overrides.
         unmasked = getattr(self.model, "__coord_stored_first__", None)
         if unmasked is not None:
@@ -97,7 +102,8 @@ class Layers:
 
     def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the value and the source of each field, by path."""
-        stored = Layer(STORED_ORIGIN, decode_fields(texts, self.schema, self._on_unknown))
+        decoded = decode_fields(texts, self.schema, self._on_unknown)
+        stored = Layer(STORED_ORIGIN, decoded | hinted_values(texts, self._hints))
         values, origins = _stack((*self._below, stored), self.schema)
         if defaults := _enclosing_defaults(values, self.schema):
             values, origins = _stack((*defaults, *self._below, stored), self.schema)
@@ -187,7 +193,7 @@ def _document_fields(document: Any, schema: Record, on_unknown: OnUnknownField) 
     found: dict[str, Any] = {}
     for path, value in flatten(document, schema, on_unknown).items():
         node = find_field(schema, path)
-        untyped = isinstance(node, Record) and node.is_map and node.entries is None
+        untyped = isinstance(node, Record) and node.is_map and node.entries is None and not node.via_alias
         if untyped and isinstance(value, dict) and value and all(map(is_path_segment, value)):
             found |= _document_fields({f"{path}/{name}": each for name, each in value.items()}, schema, on_unknown)
         else:
@@ -195,18 +201,34 @@ def _document_fields(document: Any, schema: Record, on_unknown: OnUnknownField) 
     return found
 
 
-def read_layers(schema: Record, *sources: Any) -> tuple[Layer, ...]:
-    """Build the layers for the defaults, the file and the environment prefix, omitting those that are None."""
-    readers = (read_defaults, read_file, read_environment)
-    return tuple(read(source, schema) for read, source in zip(readers, sources, strict=True) if source is not None)
+def read_layers(
+    model: Any,
+    schema: Record,
+    defaults: Any,
+    file: str | os.PathLike[str] | None,
+    env_prefix: str | None,
+    on_unknown: OnUnknownField,
+) -> Layers:
+    """Read the defaults, the file and the environment, omitting those that are None."""
+    below = [] if defaults is None else [read_defaults(defaults, schema)]
+    hints: Hints = {}
+    if file is not None:
+        below.append(read_file(file, schema))
+        if model is dict:
+            hints = hints_of(below[-1].values, schema)
+    if env_prefix is not None:
+        below.append(read_environment(env_prefix, schema, hints))
+    return Layers(model, schema, tuple(below), on_unknown, hints)
 
 
 def read_defaults(defaults: Any, schema: Record) -> Layer:
     """Build a layer from a mapping or a model instance.
 
     Raises:
-        UsageError: If it names an unknown field.
+        UsageError: If it is a class, or names an unknown field.
     """
+    if isinstance(defaults, type):
+        raise UsageError(f"defaults takes values, not a class; write model={defaults.__name__}")
 
     def refuse(path: str) -> None:
         raise UsageError(f"defaults: the model has no field {path!r}")
@@ -261,7 +283,7 @@ def _parse_file(path: Path, text: str) -> Any:
     raise UsageError(f"{path}: the file name must end in .toml, .json, .yaml or .yml")
 
 
-def read_environment(prefix: str, schema: Record) -> Layer:
+def read_environment(prefix: str, schema: Record, hints: Hints) -> Layer:
     """Build a layer from the environment variables that start with `prefix`: ``APP_DB__HOST`` sets ``db/host``.
 
     Raises:
@@ -276,7 +298,7 @@ def read_environment(prefix: str, schema: Record) -> Layer:
             if path is not None:
                 texts[path] = text
     # Unknown variables are ignored: the environment is shared with other programs.
-    return Layer("environment", decode_fields(texts, schema, lambda _: None))
+    return Layer("environment", decode_fields(texts, schema, lambda _: None) | hinted_values(texts, hints))
 
 
 def _variable_path(words: list[str], schema: Record) -> str | None:

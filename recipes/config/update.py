@@ -78,8 +78,15 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
             continue  # none of its fields has changed
         clear_path(after, path)
         if not isinstance(value, Default):
+            _check_writable(path, schema)
             after[path] = encode(value, leaf_at(schema, path), path)
     return after
+
+
+def _check_writable(path: str, schema: Record) -> None:
+    for parent in parent_paths(path):
+        if isinstance(node := find_field(schema, parent), Record) and node.via_alias:
+            raise UsageError(f"{path}: assign {parent} as a whole, because its type is an alias")
 
 
 def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:

@@ -99,7 +99,7 @@ def process(model: Any) -> tuple[Layers, Any, list[str]]:
     defaults = DEFAULTS if model is dict else None
     schema = schema_with_defaults(model, defaults)
     paths = [*schema.fields, *(f"{name}/port" for name in schema.fields), "unknown", "theName"]
-    layers = Layers(model, schema, read_layers(schema, defaults, None, None), lambda _: None)
+    layers = read_layers(model, schema, defaults, None, None, lambda _: None)
     return layers, json.loads(json.dumps(json_schema_of(model, schema))), paths
 
 

@@ -81,7 +81,7 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
         Everything,
         read_defaults({"text": "default", "whole": 1}, shape),
         read_file(file, shape),
-        read_environment("APP_", shape),
+        read_environment("APP_", shape, {}),
     )
     found = made.build({"maybe": "stored"})
     assert (found.value.text, found.value.whole, found.value.part, found.value.maybe) == ("default", 2, 3.0, "stored")
@@ -166,4 +166,4 @@ def test_an_environment_prefix_is_text() -> None:
     for prefix in ("", None):
         bad: Any = prefix
         with pytest.raises(UsageError, match="env_prefix"):
-            read_environment(bad, schema_of(dict))
+            read_environment(bad, schema_of(dict), {})

@@ -1,0 +1,48 @@
+"""The types that a configuration's file suggests for stored text, if there is no model.
+
+A hint decides only what the text leaves open, such as whether ``1.10`` is a number. It never makes a value invalid.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from datetime import date, time
+from typing import Any
+
+from coord.errors import ConfigInvalid
+from coord.recipes.config.schema import UNTYPED, Record, conform, find_field, is_path_segment, json_or_text, schema_like
+
+Hints = Mapping[str, Any]
+"""The scalars of a file, by path."""
+
+
+def hints_of(values: Mapping[str, Any], schema: Record) -> Hints:
+    """Return the hints among a file's values. A field whose default gives it a type has none."""
+    hints: dict[str, Any] = {}
+    for path, value in values.items():
+        if isinstance(value, dict):
+            hints |= hints_of({f"{path}/{name}": each for name, each in value.items() if is_path_segment(name)}, schema)
+        elif isinstance(value, str | int | float | date | time) and find_field(schema, path) is UNTYPED:
+            hints[path] = value
+    return hints
+
+
+def hinted_values(texts: Mapping[str, str], hints: Hints) -> dict[str, Any]:
+    """Return the values that the hints decide, by path."""
+    values = {path: _read_like(hints[path], text) for path, text in texts.items() if path in hints}
+    return {path: value for path, value in values.items() if value is not None}
+
+
+def _read_like(hint: Any, text: str) -> Any:
+    """Return the text as a value of the hint's type, or None if the hint does not apply."""
+    parsed = json_or_text(text)
+    if isinstance(hint, str):
+        return text if text == hint or isinstance(parsed, bool | int | float) else None
+    if parsed != text and not isinstance(hint, bool):
+        return None  # JSON has a type of its own, but 0 and 1 are also flags
+    try:
+        value = conform(text, schema_like(hint), "")
+    except ConfigInvalid:
+        return None
+    return None if isinstance(value, float) and not math.isfinite(value) else value  # `update` could not store it

@@ -1,0 +1,32 @@
+"""Resolves the aliases that a ``type`` statement or `typing_extensions.TypeAliasType` creates."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
+
+
+def resolve_alias(kind: Any) -> Any:
+    """Return the type that an alias names. Return any other type, and an alias that may be recursive, unchanged."""
+    alias = get_origin(kind) or kind
+    if not _is_alias(alias) or _may_contain(alias.__value__, alias, ()):
+        return kind
+    value, arguments = alias.__value__, dict(zip(alias.__type_params__, get_args(kind), strict=False))
+    if isinstance(value, TypeVar):
+        value = arguments.get(value, value)
+    elif arguments and (parameters := getattr(value, "__parameters__", ())):
+        value = value[tuple(arguments.get(each, Any) for each in parameters)]
+    return resolve_alias(value)
+
+
+def _is_alias(kind: Any) -> bool:
+    return type(kind).__name__ == "TypeAliasType"  # typing and typing_extensions each have such a class
+
+
+def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
+    origin = get_origin(kind) or kind
+    if origin is alias or isinstance(kind, str | ForwardRef):
+        return True
+    parts = () if origin is Literal else get_args(kind)[: 1 if origin is Annotated else None]
+    if _is_alias(origin) and origin not in visited:
+        parts, visited = (*parts, origin.__value__), (*visited, origin)
+    return any(_may_contain(each, alias, visited) for each in parts)

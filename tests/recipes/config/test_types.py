@@ -1,0 +1,98 @@
+"""The types that a file and a ``type`` alias give to stored text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import pydantic
+import pytest
+from typing_extensions import TypeAliasType
+
+import coord
+from coord.errors import ConfigInvalid, UsageError
+from tests.support.waiting import until
+
+T = TypeVar("T")
+Name = TypeAliasType("Name", str)
+Level = TypeAliasType("Level", Literal["1", "debug"])
+Table = TypeAliasType("Table", dict[str, T], type_params=(T,))
+Tree = TypeAliasType("Tree", dict[str, "Tree"])
+
+
+@dataclass
+class Db:
+    host: str = "localhost"
+    port: int = 1
+
+
+Database = TypeAliasType("Database", Db)
+
+
+class Aliased(pydantic.BaseModel):
+    name: Name | None = ""
+    level: Level = "debug"
+    labels: Table[str] = {"a": "x"}
+    db: Database = Db(port=2)
+    tree: Tree = {}
+
+
+@pytest.fixture
+def client() -> Iterator[coord.Client]:
+    with coord.connect("memory://") as client:
+        yield client
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "app.yaml"
+    path.write_text("{debug: true, version: '1.9', workers: 4, since: 2020-01-01, db: {pin: '0'}}")
+    return path
+
+
+def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None:
+    config = client.config("/app/", file=file)
+    readings: dict[str, dict[str, Any]] = {
+        "debug": {"False": False, "0": False, "maybe": "maybe", "2": 2, "null": None},
+        "version": {"1.10": "1.10", '"1.10"': "1.10", "12e4567": "12e4567", "[1]": [1], "null": None},
+        "workers": {"08": 8, "2.5": 2.5, "eight": "eight", "true": True, "nan": "nan", '"8"': "8"},
+        "since": {"2021-02-03": date(2021, 2, 3), "0": 0},
+        "db": {"5": 5},
+    }
+    for name, values in readings.items():
+        for text, value in values.items():
+            assert repr(config.update_stored({name: text}).new[name]) == repr(value)
+    changed = config.update({"db/pin": 1234, "workers": "many", "debug": {"sql": True}}).new
+    assert (changed["db"], changed["workers"], changed["debug"]) == ({"pin": "1234"}, "many", {"sql": True})
+
+
+def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("APP_DEBUG", "False")
+    config = client.config("/app/", defaults={"version": 1, "debug": None}, file=file, env_prefix="APP_")
+    values = config.update_stored({"version": "1.10"}).new
+    assert (values["version"], values["debug"]) == (1.1, False)
+
+
+def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> None:
+    texts = {"name": "1.10", "level": "1", "labels/b": "2", "db/host": "db1", "tree/a": "{}"}
+    with client.config("/app/", Aliased) as config:
+        config.update_stored(texts)
+        assert config.current == Aliased(name="1.10", level="1", labels={"a": "x", "b": "2"}, db=Db("db1", 2))
+        until(lambda: config.status().processes and not config.check(texts), "the schema is published")
+        assert config.check({"level": '"1"'}) == ()
+        with pytest.raises(ConfigInvalid):
+            config.check({"level": "2"})
+
+
+def test_an_alias_is_written_as_version_1_1_reads_it(client: coord.Client) -> None:
+    config = client.config("/app/", Aliased, defaults={"db": {"port": 3}})
+    change = config.update({"name": "null", "level": "1", "db": {"host": "a"}})
+    assert change.new == Aliased(name="null", level="1", db=Db("a", 1))
+    assert config.stored().texts == {"name": '"null"', "level": '"1"', "db": '{"host":"a"}'}
+    with pytest.raises(UsageError, match="assign labels as a whole"):
+        config.update({"labels/a": "y"})
+    root = client.config("/root/", pydantic.RootModel[Table[int]])
+    assert root.update_stored({"root": '{"a":1}'}).new.root == {"a": 1}
