@@ -38,6 +38,8 @@ _keep_option = click.option(
 _author_option = click.option(
     "--author", help="Author of the change; by default your account and host. The logged-in user is added."
 )
+_wait_option = click.option("--wait", is_flag=True, help="Wait until the running processes have confirmed the change.")
+_wait_timeout_option = click.option("--wait-timeout", type=DURATION, default=30, help="How long --wait waits.")
 _force_option = click.option("--force", is_flag=True, help="Write values that running processes would reject.")
 
 
@@ -79,8 +81,8 @@ def get(options: Options, prefix: str, field: str | None) -> None:
 @_prefix_argument
 @click.argument("fields", nargs=-1, help="FIELD=VALUE.")
 @click.option("--unset", multiple=True, help="Field to delete. Can be repeated.")
-@click.option("--wait", is_flag=True, help="Wait until the running processes have confirmed the change.")
-@click.option("--wait-timeout", type=DURATION, default=30, help="How long --wait waits.")
+@_wait_option
+@_wait_timeout_option
 @_force_option
 @_keep_option
 @_author_option
@@ -147,14 +149,28 @@ def export(options: Options, prefix: str, file_format: config_files.FileFormat) 
 @click.argument("file", type=click.Path(path_type=Path), help="A .yaml, .yml, .json or .toml file.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--prune", is_flag=True, help="Delete the fields that are not in the file.")
+@_wait_option
+@_wait_timeout_option
 @_force_option
 @_keep_option
 @_author_option
 @click.pass_obj
 def apply(
-    options: Options, prefix: str, file: Path, dry_run: bool, prune: bool, force: bool, keep: int, author: str | None
+    options: Options,
+    prefix: str,
+    file: Path,
+    dry_run: bool,
+    prune: bool,
+    wait: bool,
+    wait_timeout: float,
+    force: bool,
+    keep: int,
+    author: str | None,
 ) -> None:
-    """Store the fields of a file atomically. Fails if the configuration is changed concurrently."""
+    """Store the fields of a file atomically. Fails if the configuration is changed concurrently.
+
+    --wait and its exit status are the same as for coord config set.
+    """
     document = load_file(file)
     if prune and not document:
         raise click.UsageError(f"{file} is empty, so --prune would delete every field")
@@ -166,8 +182,12 @@ def apply(
     _check(config, {each.field: each.after for each in differences}, force=force)
     if dry_run:
         _differences(options.json, differences)
-    else:
-        _report(options, config.update_stored(changes, if_revision=stored.revision))
+        return
+    listed = config_status.read_reports(config) if wait else {}
+    result = config.update_stored(changes, if_revision=stored.revision)
+    _report(options, result)
+    if wait and not config_status.wait_until_applied(config, changes, result.revision, listed, wait_timeout):
+        sys.exit(1)
 
 
 @app.command(example="coord config history /app/")

@@ -25,7 +25,7 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
         ConfigInvalid: If a value is not UTF-8.
     """
     tree: dict[str, Any] = {}
-    for path, text in sorted(texts.items()):
+    for path, text in sorted(texts.items(), key=lambda item: item[0].split("/")):
         if re.search("[\ud800-\udfff]", text):
             raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
         # A path cannot be nested under a field that has its own value.
@@ -33,7 +33,7 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
         node = tree
         for parent in parents:
             node = node.setdefault(parent, {})
-        node[name] = _typed(text)
+        node[name] = _typed(text, file_format)
     if file_format == "toml":
         return "\n".join(_toml_lines(tree, ())).lstrip()
     if file_format == "json":
@@ -41,7 +41,9 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
     import yaml
 
     # With allow_unicode, PyYAML does not read its own output back correctly if it contains U+0085.
-    return yaml.safe_dump(tree, allow_unicode=not any("\x85" in text for text in texts.values())).removesuffix("\n")
+    allow_unicode = not any("\x85" in path + text for path, text in texts.items())
+    # The order of the keys within a value is part of its stored text.
+    return yaml.safe_dump(tree, allow_unicode=allow_unicode, sort_keys=False).removesuffix("\n")
 
 
 def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
@@ -57,10 +59,7 @@ def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str
         if not isinstance(name, str) or not all(name.split("/")):
             raise ConfigInvalid(f"invalid field name {name!r}; in YAML, quote names such as 'on' and '1'")
         path = prefix + name
-        section = (
-            isinstance(value, dict) and value and all(not isinstance(key, str) or is_path_segment(key) for key in value)
-        )
-        if section and not isinstance(json_or_text(stored.get(path, "")), dict):
+        if _is_section(value) and not isinstance(json_or_text(stored.get(path, "")), dict):
             texts |= texts_of(value, stored, f"{path}/")
             continue
         try:
@@ -95,17 +94,20 @@ def _text(value: object) -> str:
     )
 
 
-def _typed(text: str) -> object:
-    """Return a number, boolean or flat list if it serializes to exactly this text; otherwise return the text."""
+def _is_section(value: object) -> bool:
+    """Return whether a value is a mapping whose entries get keys of their own."""
+    if not isinstance(value, dict) or not value:
+        return False
+    return all(not isinstance(key, str) or is_path_segment(key) for key in value)
+
+
+def _typed(text: str, file_format: FileFormat) -> object:
+    """Return the JSON value of a text if applying it stores exactly this text; otherwise return the text."""
     value = json_or_text(text)
-    simple = all(isinstance(each, (str, int, float)) for each in (value if isinstance(value, list) else [value]))
-    return (
-        value
-        if simple
-        and json.dumps(value, ensure_ascii=False, separators=(",", ":")) == text
-        and not isinstance(value, str)
-        else text
-    )
+    flat = all(isinstance(each, (str, int, float)) for each in (value if isinstance(value, list) else [value]))
+    if isinstance(value, str) or _is_section(value) or (file_format == "toml" and not flat):
+        return text
+    return value if json.dumps(value, ensure_ascii=False, separators=(",", ":")) == text else text
 
 
 def _toml_lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:

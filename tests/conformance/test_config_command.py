@@ -161,6 +161,16 @@ def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, c
         assert run("status", "/app/")[1].split()[-3:] == ["late", str(change.revision), "applied"]
 
 
+def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) -> None:
+    file = tmp_path / "app.yaml"
+    with client.config("/app/", OldModel, author="old") as config:
+        until(lambda: published(client) == (1, 1), "the process has reported")
+        for text, status, says in (("workers: 5", 0, "applied by 1 of 1"), ("token: hunter2", 1, "rejected by old")):
+            file.write_text(text)
+            code, _, reported = run("apply", "/app/", str(file), "--wait")
+            assert (code, says in reported, config.current.workers) == (status, True, 5)
+
+
 def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
     with (
         client.config("/app/", OldModel, author="old"),
