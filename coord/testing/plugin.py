@@ -31,11 +31,17 @@ _FAST = ("--heartbeat-interval=50", "--election-timeout=500")
 
 @pytest.fixture
 def coord_server() -> Iterator[FaultyServer]:
-    """A new server that can simulate failures; see `coord.testing.server.FaultyServer`."""
+    """A new server that can simulate failures; see `coord.testing.server.FaultyServer`.
+
+    The default clients use it during the test, unless the test configures another server.
+    """
+    from coord._client.default_client.aio import discard_ended_loops
+    from coord._client.default_client.blocking import temporary_server
     from coord.testing.server import FaultyServer
 
-    with FaultyServer() as server:
+    with FaultyServer() as server, temporary_server(server.url):
         yield server
+        discard_ended_loops()
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from coord._client.default_client.settings import (
     loop_clients,
     merged,
     newest_choice,
+    temporary_servers,
 )
 from coord._core.misuse import async_context_manager
 from coord._core.shutdown import ExitStage, at_exit
@@ -124,7 +125,7 @@ class _BoundOnFirstUse:
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 
     def __call__(self) -> AsyncClient:
-        if client_choices:
+        if client_choices or temporary_servers:
             return default_client()
         loop, bound = _running_loop(), self._bound
         if bound is None or bound[0] is not loop:

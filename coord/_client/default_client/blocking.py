@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from coord._client._blocking.client import Client
@@ -21,6 +21,7 @@ from coord._client.default_client.settings import (
     same_keys,
     settings_of,
     shared_url,
+    temporary_servers,
 )
 from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
 from coord._client.settings import Password
@@ -83,6 +84,40 @@ def configure(
         configured.clear()
         configured.update(settings)
         publish()
+
+
+@contextmanager
+def temporary_server(url: str) -> Iterator[None]:
+    """Set the default clients aside and configure new ones for `url`, until the block ends.
+
+    Unlike with `use_as_default`, a call to `configure` in the block takes effect.
+    """
+    global _default, _in_use
+    with _lock:
+        default, in_use, settings = _default, _in_use, dict(configured)
+        _default, _in_use = None, False
+        _move_loop_clients(None, aside := object())
+        temporary_servers.append(url)
+    try:
+        configure(url)
+        yield
+    finally:
+        with _lock:
+            temporary, _default, _in_use = _default, default, in_use
+            _move_loop_clients(None, object())  # they are discarded when their loops have ended
+            _move_loop_clients(aside, None)
+            temporary_servers.remove(url)
+            configured.clear()
+            configured.update(settings)
+            publish()
+        if temporary is not None:
+            temporary.close()
+
+
+def _move_loop_clients(old_key: object, new_key: object) -> None:
+    for reference in loop_clients.keyrefs():
+        if (loop := reference()) is not None and old_key in (clients := loop_clients.get(loop, {})):
+            clients[new_key] = clients.pop(old_key)
 
 
 def clients_in_use() -> list[Any]:
@@ -244,7 +279,7 @@ class _BoundOnFirstUse:
     _bound: Client | None = None
 
     def __call__(self) -> Client:
-        if client_choices:  # the object can outlive a test's or a lifespan's client
+        if client_choices or temporary_servers:  # the object can outlive a test's or a lifespan's client
             return default_client()
         self._bound = self._bound or default_client()
         return self._bound

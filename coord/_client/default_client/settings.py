@@ -21,6 +21,9 @@ loop_clients: Final[weakref.WeakKeyDictionary[Any, dict[object, Any]]] = weakref
 client_choices: Final[list[DefaultClientChoice[Any]]] = []
 """The blocking and asyncio clients passed to `use_as_default`, newest last."""
 
+temporary_servers: Final[list[str]] = []
+"""The URLs of the `temporary_server` blocks that are running."""
+
 
 class DefaultClientChoice(Checked, Generic[C]):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.

@@ -135,6 +135,45 @@ def test_close_deletes_all_files_and_threads() -> None:
     made.close()
 
 
+def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("COORD_ENDPOINTS", "memory://")
+    pytester.makepyfile(
+        """
+        import asyncio, os
+        import coord, pytest
+
+        VISITS, ASYNC_VISITS = coord.counter("visits"), coord.aio.counter("visits")
+
+        @pytest.fixture(scope="session")
+        def visit():
+            with asyncio.Runner() as runner:
+                yield lambda: (VISITS.add(), runner.run(ASYNC_VISITS.add()))
+
+        def test_before(visit):
+            assert visit() == (1, 2)
+
+        @pytest.mark.parametrize("namespace", ["", "own/", ""])
+        def test_isolated(coord_server, visit, namespace):
+            if namespace:
+                coord.configure(namespace=namespace)
+            assert visit() == (1, 2)
+            with coord.connect(coord_server.url, namespace=namespace) as client:
+                assert client.counter("visits").add() == 3
+
+        def test_another_server(coord_server, visit):
+            coord.configure("memory://")
+            with coord_server.partition():
+                assert visit() == (1, 2)
+
+        def test_after(visit):
+            assert visit() == (3, 4)
+            assert os.environ["COORD_ENDPOINTS"] == "memory://"
+        """
+    )
+    pytester.runpytest_subprocess("-p", "coord.testing.plugin").assert_outcomes(passed=6)
+
+
 def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a checkout that is not installed has no entry point
     pytester.makepyfile(
