@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import socket
 import subprocess
+from base64 import b64encode
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
 import click
 
@@ -20,9 +21,12 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
     if sum(each is not None for each in (http, tcp, command)) > 1:
         raise click.UsageError("give only one of --check-http, --check-tcp and --check-cmd")
     if http is not None:
-        if not http.startswith(("http://", "https://")):
-            raise click.BadParameter(f"{http!r} is not an http:// or https:// URL", param_hint="--check-http")
-        return partial(_check_http, http, timeout)
+        with suppress(ValueError):
+            url = urlsplit(http)
+            if url.scheme in ("http", "https") and url.hostname and url.port != 0:
+                return partial(_check_http, url, timeout)
+        # The value is not quoted, because it may contain a password.
+        raise click.BadParameter("it is not an http:// or https:// URL", param_hint="--check-http")
     if tcp is not None:
         with suppress(ValueError):
             address = urlsplit(f"//{tcp}")
@@ -32,13 +36,21 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
     return None if command is None else partial(_check_command, command, timeout)
 
 
-def _check_http(url: str, timeout: float) -> None:
-    import httpx2
+def _check_http(url: SplitResult, timeout: float) -> None:
+    from http.client import HTTPConnection, HTTPSConnection  # unlike urllib, they use no proxy and follow no redirect
 
-    # Without trust_env, so that HTTP_PROXY does not send the check elsewhere.
-    with httpx2.stream("GET", url, timeout=timeout, trust_env=False) as response:
-        if response.status_code >= 400:
-            raise CheckFailed(f"{url} responded with status {response.status_code}")
+    host = url.netloc.rpartition("@")[2]
+    target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="%/?:@!$&'()*+,;=[]")
+    headers = {"Accept": "*/*", "User-Agent": "coord"}
+    if url.username or url.password:
+        credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+        headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
+    connect = HTTPSConnection if url.scheme == "https" else HTTPConnection
+    with closing(connect(host, timeout=timeout)) as connection:
+        connection.request("GET", target, headers=headers)
+        with connection.getresponse() as response:
+            if response.status >= 400:
+                raise CheckFailed(f"{url.scheme}://{host}{target} responded with status {response.status}")
 
 
 def _check_tcp(host: str, port: int, timeout: float) -> None:

@@ -10,6 +10,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -71,6 +72,8 @@ def render(
         ended.post()
         changed.post()
 
+    if find_spec("jinja2") is None:
+        raise UsageError("coord render requires Jinja; install coord with its 'render' extra")
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), end),
         options.connect() as client,
@@ -174,12 +177,10 @@ def load(path: str, store: Store) -> Template:
     """Load a template.
 
     Raises:
-        UsageError: If it cannot be read, or Jinja is not installed.
+        UsageError: If it cannot be read.
     """
-    try:
-        from jinja2 import Environment, FileSystemLoader, StrictUndefined, TemplateError
-    except ImportError as error:
-        raise UsageError("coord render needs Jinja: pip install jinja2") from error
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined, TemplateError
+
     environment = Environment(
         loader=FileSystemLoader(Path(path).parent),
         undefined=StrictUndefined,

@@ -6,12 +6,15 @@ import io
 import json
 import os
 import shlex
+import ssl
 import threading
+from base64 import b64encode
 from collections.abc import Iterator
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from subprocess import TimeoutExpired
 
+import click
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -23,6 +26,7 @@ from coord.errors import CheckFailed
 from coord.server.run.embedded import EmbeddedServer
 from tests.cli.test_main import run
 from tests.recipes.config.test_round_trip import JSON, MAPS
+from tests.support.authority import Authority
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE, until
 
@@ -250,6 +254,37 @@ def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
     monkeypatch.setattr("coord.cli.processes.run", command)
     options = ("--check-cmd", f"test -e {flag}", "--check-every", "0.3", "--check-failures", "1")
     assert cli("register", "orders", "a:1", *options, "--", "server")[0] == 7
+
+
+def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypatch):
+    class Handler(SimpleHTTPRequestHandler):
+        def do_GET(self):
+            expected = ("/%C3%A9?a=%2F", "Basic " + b64encode(b"ann:p@ss").decode())
+            self.send_response(302 if (self.path, self.headers["Authorization"]) == expected else 401)
+            self.send_header("Location", "/elsewhere")
+            self.end_headers()
+
+    def check(password):
+        function = health_check(f"https://ann:{password}@127.0.0.1:{server.server_port}/é?a=%2F", None, None, PATIENCE)
+        assert function is not None
+        function()
+
+    authority = Authority(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*authority.issue("web"))
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        with pytest.raises(ssl.SSLCertVerificationError):
+            check("p%40ss")
+        monkeypatch.setenv("SSL_CERT_FILE", str(authority.ca))
+        check("p%40ss")
+        for password, kind in (("hunter2", CheckFailed), ("hunter2/", click.BadParameter)):
+            with pytest.raises(kind) as caught:
+                check(password)
+            assert "hunter2" not in str(caught.value)
+        server.shutdown()
 
 
 def test_health_checks(tmp_path):

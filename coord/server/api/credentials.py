@@ -147,7 +147,7 @@ class JsonWebTokens:
             import jwt
             from jwt.algorithms import get_default_algorithms
         except ImportError:
-            raise ConfigError("--auth-token=jwt requires the PyJWT and cryptography packages") from None
+            raise ConfigError("--auth-token=jwt requires PyJWT; install coord with its 'jwt' extra") from None
         self._jwt = jwt
         given = {name: value for name, _, value in (option.partition("=") for option in options.split(",")[1:])}
         self._method = given.get("sign-method", "none")

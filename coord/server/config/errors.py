@@ -9,7 +9,7 @@ class ConfigError(UsageError):
     """A setting is invalid. The message says which one and why."""
 
 
-def require_package(package: str, needed_by: str, module: str = "") -> None:
+def require_package(package: str, needed_by: str, *, extra: str, module: str = "") -> None:
     """Check that an optional package is installed. `module` is its import name, if that differs.
 
     Raises:
@@ -18,4 +18,6 @@ def require_package(package: str, needed_by: str, module: str = "") -> None:
     try:
         import_module(module or package)
     except ImportError as error:
-        raise ConfigError(f"{needed_by} requires the package {package}, which is not installed") from error
+        raise ConfigError(
+            f"{needed_by} requires the package {package}; install coord with its {extra!r} extra"
+        ) from error

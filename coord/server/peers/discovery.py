@@ -175,7 +175,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
         NotYet: The service cannot be reached or has no leader.
         DiscoveryError: The service rejects the request or does not support the v2 API.
     """
-    require_package("httpx2", "--discovery")
+    require_package("httpx2", "--discovery", extra="discovery")
     import httpx2
 
     verify = Certificates(discovery.security).client_context()
@@ -267,7 +267,7 @@ async def _founders_in_dns(discovery: Discovery) -> list[PeerUrls]:
 
 async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
     """Return host:port of the SRV records with this name."""
-    require_package("dnspython", "--discovery-srv", module="dns")
+    require_package("dnspython", "--discovery-srv", extra="discovery", module="dns")
     from dns.asyncresolver import Resolver
     from dns.exception import DNSException
     from dns.resolver import NXDOMAIN, NoAnswer

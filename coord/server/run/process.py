@@ -139,7 +139,7 @@ async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdo
 async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
     """Forward v2 API requests until the process should stop, and return the exit code."""
     try:
-        require_package("httpx2", "the v2 proxy")
+        require_package("httpx2", "the v2 proxy", extra="discovery")
         from coord.server.proxy.v2 import run_proxy
 
         await _first(run_proxy(config, lambda: _notify_ready(config)), stopping.wait())

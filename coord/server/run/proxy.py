@@ -185,7 +185,9 @@ def _refuse_common_name(path: str) -> None:
     try:
         from cryptography import x509
     except ImportError as error:
-        raise CertificateFileError("--cert requires the cryptography package, which is not installed") from error
+        raise CertificateFileError(
+            "--cert requires the cryptography package; install coord with its 'tls' extra"
+        ) from error
     subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
     if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
         raise CertificateFileError(f"{path}: cert has non empty Common Name; every client could act as that user")

@@ -166,7 +166,7 @@ def read_revocation_list(path: str) -> Any:
         return x509.load_der_x509_crl(_read(path))
     except ImportError as error:
         raise CertificateFileError(
-            "revocation lists require the cryptography package, which is not installed"
+            "revocation lists require the cryptography package; install coord with its 'tls' extra"
         ) from error
     except ValueError as error:
         raise CertificateFileError(f"{path}: no revocation list in DER format") from error

@@ -60,7 +60,7 @@ def _files(directory: Path, hosts: Sequence[str], years: int) -> list[str]:
             _log.warning("generated a certificate; it encrypts but does not authenticate", path=str(paths[0]))
     except ImportError as error:
         raise CertificateFileError(
-            "--auto-tls and --peer-auto-tls require the cryptography package, which is not installed"
+            "--auto-tls and --peer-auto-tls require the cryptography package; install coord with its 'tls' extra"
         ) from error
     except OSError as error:
         raise CertificateFileError(f"cannot write certificates to {directory}: {error.strerror}") from error
