@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coord._api.exports import ORIGINS
+from coord._core.validation import missing_attribute
 
 
 def load_attribute(module: str, name: str) -> Any:
@@ -26,7 +27,9 @@ def load_attribute(module: str, name: str) -> Any:
         return vars(sys.modules[module]).setdefault(name, getattr(importlib.import_module(origin), attribute))
     if module == "coord" and name in ("aio", "integrations", "testing"):
         return importlib.import_module(f"coord.{name}")
-    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    of_client = "default_client" in origins and name in ("watch", "get", "put", "delete", "range", "txn")
+    advice = f"it is a method of the client: {module}.default_client().{name}(...)" if of_client else None
+    raise missing_attribute(f"module {module!r}", name, advice)
 
 
 def lazy_attributes(module: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:

@@ -57,3 +57,8 @@ def as_coroutine(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]
 def async_as_coroutine(function: F) -> F:
     """Mark a function that a backend coroutine awaits. It becomes `as_coroutine` in blocking code."""
     return function
+
+
+def asyncio_only(method: T) -> T:
+    """Mark a method that the generated blocking class does not get."""
+    return method

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from types import FunctionType, MethodType
@@ -19,6 +20,9 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _CO_COROUTINE: Final = 0x80  # from inspect, which is slow to import
+
+_FIRST_LOOKUP: Final = "exit" if sys.version_info >= (3, 14) else "enter"
+"""The method that ``with`` looks up first. A class with both would pass `isinstance` for the wrong kind of manager."""
 
 
 class Checked:
@@ -41,9 +45,9 @@ class Checked:
             if not name.startswith("_") and _returns_coroutine(value)
         }
         if "__aenter__" in defined:
-            added["__enter__"] = property(_refuse_with)
+            added[f"__{_FIRST_LOOKUP}__"] = property(_refuse_with)
         elif "__enter__" in defined:
-            added["__aenter__"] = property(_refuse_async_with)
+            added[f"__a{_FIRST_LOOKUP}__"] = property(_refuse_async_with)
         for name, value in added.items():
             setattr(cls, name, value)
 

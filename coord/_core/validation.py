@@ -38,3 +38,9 @@ def _check_bounds(value: float, name: str, minimum: float | None, maximum: float
         raise UsageError(f"{name} must be at least {minimum}, got {value}")
     if maximum is not None and value > maximum:
         raise UsageError(f"{name} must be at most {maximum}, got {value}")
+
+
+def missing_attribute(owner: str, name: str, advice: str | None) -> AttributeError:
+    """Return the error for a ``__getattr__``. `advice` replaces Python's suggestion of a similar name."""
+    text = f"{owner} has no attribute {name!r}"
+    return AttributeError(text) if advice is None else AttributeError(f"{text}; {advice}", name=None)

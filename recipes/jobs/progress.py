@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
 from coord._core.backend import Backend
-from coord._core.coroutines import run_async
+from coord._core.coroutines import asyncio_only, run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import prefix_end
 from coord._core.logs import describe_error
@@ -516,6 +516,11 @@ class AsyncProgress(Checked):
         with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             await run_async(follower.next(client_deadline(self._client, timeout)))
             return follower.status
+
+    @asyncio_only
+    def __aiter__(self) -> AsyncIterator[ProgressStatus]:
+        """Iterate over `changes`."""
+        return self.changes()
 
     def changes(self, *, parts: int = 1) -> AsyncIterator[ProgressStatus]:
         """Iterate over the progress of the job: the current status, then a new one after each change.

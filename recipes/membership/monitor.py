@@ -10,6 +10,7 @@ import enum
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
+from coord._core.coroutines import asyncio_only
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.names import check_text
@@ -120,6 +121,11 @@ class AsyncMonitor(Named):
 
     def __init__(self, client: RecipeClient, party: str) -> None:
         super().__init__(client, check_text(party, "the name of a party"))
+
+    @asyncio_only
+    def __aiter__(self) -> AsyncIterator[MonitorEvent]:
+        """Iterate over `changes`."""
+        return self.changes()
 
     def changes(self) -> AsyncIterator[MonitorEvent]:
         """Iterate over all events, beginning with the current members.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coord._core.durations import Duration
 from coord._core.misuse import Checked, CheckedCoroutine
+from coord._core.validation import missing_attribute
 
 J = TypeVar("J")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
@@ -28,10 +29,8 @@ class _Replacements:
     if not TYPE_CHECKING:  # otherwise type checkers would accept every misspelled attribute
 
         def __getattr__(self, name: str) -> Any:
-            text = f"{type(self).__name__!r} object has no attribute {name!r}"
-            if name in _REPLACEMENTS:
-                text += "; " + _REPLACEMENTS[name].format(**self._syntax)
-            raise AttributeError(text)
+            advice = _REPLACEMENTS[name].format(**self._syntax) if name in _REPLACEMENTS else None
+            raise missing_attribute(f"{type(self).__name__!r} object", name, advice)
 
 
 class Delivery(_Replacements, Generic[J]):

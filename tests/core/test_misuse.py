@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
+import traceback
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, closing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import create_autospec
@@ -16,9 +16,6 @@ import pytest
 
 import coord
 from coord.errors import UsageError
-
-WRONG_WITH = UsageError if sys.version_info < (3, 14) else TypeError
-"""Since 3.14, Python itself suggests the other kind of ``with``."""
 
 
 def public_classes() -> set[type]:
@@ -81,22 +78,22 @@ def test_no_property_is_awaitable() -> None:
 
 def test_the_wrong_kind_of_with_says_what_to_write() -> None:
     async def main(blocking: coord.Client) -> None:
-        managers = [blank(each) for each in public_classes() if hasattr(each, "__aexit__")]
+        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractAsyncContextManager)]
         with closing(coord.aio.queue("jobs").take()) as job:
             managers += [coord.aio.election("a").lead(), blank(coord.aio.View).picked(), coord.aio.connect_as_default()]
             managers.append(job)
             for manager in managers:
                 assert not hasattr(manager, "__enter__")
-                with pytest.raises(WRONG_WITH, match="'async with'"), manager:
+                with pytest.raises(UsageError, match="'async with'"), manager:
                     pass
             with pytest.raises(UsageError, match="was not awaited"):
                 bool(job)
 
-        managers = [blank(each) for each in public_classes() if hasattr(each, "__exit__")]
+        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractContextManager)]
         managers += [blocking.election("a").lead(), blank(coord.View).picked(), coord.connect_as_default()]
         for manager in managers:
             assert not hasattr(manager, "__aenter__")
-            with pytest.raises(WRONG_WITH, match="'with'"):
+            with pytest.raises(UsageError, match=r"'with', or use coord\.aio"):
                 async with manager:
                     pass
 
@@ -128,3 +125,13 @@ def test_the_result_works_wherever_a_coroutine_does() -> None:
             await create_autospec(type(event), instance=True).set()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("module", [coord, coord.aio])
+def test_a_wrong_guess_names_the_right_thing(module: Any) -> None:
+    for owner, name, advice in ((module.election("a"), "is_leader", "'leading'"), (module, "watch", "default_client")):
+        with pytest.raises(AttributeError, match=advice) as caught:
+            getattr(owner, name)
+        assert "Did you mean" not in traceback.format_exception(caught.value)[-1]
+    with pytest.raises(UsageError, match="model=SimpleNamespace"):
+        module.config("/app/", defaults=SimpleNamespace)

@@ -43,7 +43,7 @@ def surface(kind: type) -> dict[str, Any]:
     for name in dir(kind):
         plain = renamed.get(name, name)
         value = inspect.getattr_static(kind, name)
-        refuses = plain == "__enter__" and isinstance(value, property)  # the wrong kind of `with`
+        refuses = plain in ("__enter__", "__exit__") and isinstance(value, property)  # the wrong kind of `with`
         if (plain in RENAMED and not refuses) or not plain.startswith("_"):
             found[plain] = getattr(value, "__wrapped__", value)
     return found

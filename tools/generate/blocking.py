@@ -5,6 +5,7 @@ and docstring is therefore written only once.
 
 There is one rule: a definition whose name begins with ``Async`` or ``async_`` is copied without ``async``, ``await``
 and these prefixes, and ``run_async`` becomes ``run_blocking``. Everything else is imported from the source module.
+A method that is marked ``@asyncio_only`` is left out.
 
 Where the two must differ further, both are handwritten in the source module, such as `AsyncBlockGuard` and
 `BlockGuard`, and nothing is generated for them. Type checkers catch a missing or redundant ``run_async``.
@@ -96,7 +97,9 @@ def blocking_module(name: str) -> str:
 def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
     """Find the edits to a definition, other than renames."""
     for node in ast.walk(definition):
-        if isinstance(node, (ast.AsyncFunctionDef, ast.AsyncWith, ast.AsyncFor, ast.Await)):
+        if isinstance(node, ast.FunctionDef) and "asyncio_only" in map(ast.unparse, node.decorator_list):
+            yield Edit(found.span(node.decorator_list[0])[0] - len("@"), found.span(node)[1], "")
+        elif isinstance(node, (ast.AsyncFunctionDef, ast.AsyncWith, ast.AsyncFor, ast.Await)):
             start, _ = found.span(node)
             yield Edit(start, start + len("async "), "")  # the same length as "await "
         elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
@@ -128,8 +131,9 @@ def converted(found: Source, node: ast.stmt) -> str:
     start = found.bytes.rfind(b"\n", 0, start) + 1  # include the @ of a decorator
     parts, at = [], start
     for edit in sorted(edits(found, node)):
-        parts += [found.bytes[at : edit.start].decode(), edit.text]
-        at = edit.end
+        if edit.start >= at:  # otherwise it is inside a method that was left out
+            parts += [found.bytes[at : edit.start].decode(), edit.text]
+            at = edit.end
     text = "".join([*parts, found.bytes[at : found.span(node)[1]].decode()])
     text = text.replace("coord.aio.", "coord.").replace("object | object", "object")
     return re.sub(r"\b\w*(?:[Aa]sync|__a)\w*", lambda word: blocking_name(found, word[0]), text)

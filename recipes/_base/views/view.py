@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from coord._core import fork
 from coord._core.backend import Backend
-from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.coroutines import async_as_coroutine, asyncio_only, run_async
 from coord._core.durations import Timeout
 from coord._core.misuse import Checked
 from coord._core.waiting import AsyncMailbox, Listeners, Mailbox, async_caller
@@ -312,6 +312,11 @@ class AsyncLiveView(LiveViewBase[M], Generic[M, C]):
 
     async def _consume(self, following: FollowTask[M], changed: AsyncMailbox, backend: Backend) -> None:
         """Do slow work after changes, such as writing the state file, in a second background task."""
+
+    @asyncio_only
+    def __aiter__(self) -> AsyncIterator[C]:
+        """Iterate over `changes`."""
+        return self.changes()
 
     async def changes(self) -> AsyncIterator[C]:
         """Yield the existing entries, then every change.
