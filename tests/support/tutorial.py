@@ -97,7 +97,9 @@ def adapt(command: str, seen: dict[str, str]) -> str:
         leader = re.findall(r" leader +(m\d) ", output)[0]
         return "kill -9 " + re.findall(rf"^{leader} .* (\d+)$", output, re.M)[0]
     if command.startswith("kill"):
-        return "kill -9 " + seen[f"Process {command.split()[-1]} is waiting for the lock."].split()[1]
+        kill, _, pid = command.rpartition(" ")
+        line = next(real for shown, real in seen.items() if shown.startswith(f"Process {pid} "))
+        return f"{kill} {line.split()[1]}"
     if command.startswith("coord ui"):
         return f"{command} --port 0 --no-browser"
     if command == "coord cluster start":

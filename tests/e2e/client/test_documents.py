@@ -9,18 +9,41 @@ import doctest
 import importlib
 import inspect
 import io
+import os
+import shlex
+import signal
 import sys
 import types
 from pathlib import Path
 
 import pytest
 
+import coord
+from tests.support import tutorial
 from tests.support.documents import DOCUMENTS, ROOT, check_programs
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
     check_programs(path, [sys.executable, "-W", "error"], tmp_path)
+
+
+def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Client, tmp_path: Path) -> None:
+    files = {title: text for _, title, text in tutorial.BLOCK.findall(tutorial.PAGE.read_text(encoding="utf-8"))}
+    (tmp_path / "app.py").write_text(files["app.py"], encoding="utf-8")
+    terminal = tutorial.Terminal(tmp_path, "app", dict(os.environ))
+    terminal.run(f"{shlex.quote(sys.executable)} -u -W error app.py alice")
+    try:
+        terminal.expect("Hello from alice, the leader.")
+        assert len(coord_client.instances("greeter")) == 1
+        coord_client.config("/greeter/").update({"greeting": "Howdy"})
+        terminal.expect("The greeting is Howdy.")
+    finally:
+        terminal.finish(signal.SIGTERM)
+    lines = [line for line in terminal.log.read_text().splitlines() if not line.endswith("the leader.")]
+    assert lines[1:] == ["The greeting is Hello.", "The greeting is Howdy.", "alice has stopped."]
+    assert not coord_client.instances("greeter")
+    assert coord_client.election("announcer").leader() is None
 
 
 def test_the_documentation_has_examples() -> None:
