@@ -53,8 +53,9 @@ def _files(directory: Path, hosts: Sequence[str], years: int) -> list[str]:
     paths = [directory / name for name in ("cert.pem", "key.pem")]
     try:
         if not all(path.exists() for path in paths):
+            contents = _make(hosts, years)
             make_directories(RealFiles(), directory)  # also creates the data directory on first start
-            for path, content in zip(paths, _make(hosts, years), strict=True):
+            for path, content in zip(paths, contents, strict=True):
                 with open(open_private(path, os.O_CREAT | os.O_TRUNC), "wb") as file:
                     file.write(content)
             _log.warning("generated a certificate; it encrypts but does not authenticate", path=str(paths[0]))
