@@ -23,10 +23,10 @@ def _is_alias(kind: Any) -> bool:
 
 
 def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
-    origin = get_origin(kind) or kind
+    origin: Any = get_origin(kind) or kind
     if origin is alias or isinstance(kind, str | ForwardRef):
         return True
-    parts = () if origin is Literal else get_args(kind)[: 1 if origin is Annotated else None]
+    parts = () if get_origin(kind) is Literal else get_args(kind)[: 1 if origin is Annotated else None]
     if _is_alias(origin) and origin not in visited:
         parts, visited = (*parts, origin.__value__), (*visited, origin)
     return any(_may_contain(each, alias, visited) for each in parts)

@@ -24,9 +24,9 @@ from coord._client.network_backend import BlockingBackend
 from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
 from coord.server.run.embedded import EmbeddedServer
+from coord.server.transport import self_signed
 from tests.cli.test_main import run
 from tests.recipes.config.test_round_trip import JSON, MAPS
-from tests.support.authority import Authority
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE, until
 
@@ -269,16 +269,16 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
         assert function is not None
         function()
 
-    authority = Authority(tmp_path)
+    cert, key = self_signed._files(tmp_path, ["127.0.0.1"], years=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue("web"))
+    context.load_cert_chain(cert, key)
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         with pytest.raises(ssl.SSLCertVerificationError):
             check("p%40ss")
-        monkeypatch.setenv("SSL_CERT_FILE", str(authority.ca))
+        monkeypatch.setenv("SSL_CERT_FILE", cert)
         check("p%40ss")
         for password, kind in (("hunter2", CheckFailed), ("hunter2/", click.BadParameter)):
             with pytest.raises(kind) as caught:

@@ -41,6 +41,10 @@ def blank(kind: type) -> Any:
     )
 
 
+def blanks_of(base: type) -> list[Any]:
+    return [blank(each) for each in public_classes() if issubclass(each, base)]
+
+
 def call(method: Any) -> Any:
     required = [each for each in inspect.signature(method).parameters.values() if each.default is each.empty]
     positional = [None for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
@@ -78,7 +82,7 @@ def test_no_property_is_awaitable() -> None:
 
 def test_the_wrong_kind_of_with_says_what_to_write() -> None:
     async def main(blocking: coord.Client) -> None:
-        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractAsyncContextManager)]
+        managers = blanks_of(AbstractAsyncContextManager)
         with closing(coord.aio.queue("jobs").take()) as job:
             managers += [coord.aio.election("a").lead(), blank(coord.aio.View).picked(), coord.aio.connect_as_default()]
             managers.append(job)
@@ -89,7 +93,7 @@ def test_the_wrong_kind_of_with_says_what_to_write() -> None:
             with pytest.raises(UsageError, match="was not awaited"):
                 bool(job)
 
-        managers = [blank(each) for each in public_classes() if issubclass(each, AbstractContextManager)]
+        managers = blanks_of(AbstractContextManager)
         managers += [blocking.election("a").lead(), blank(coord.View).picked(), coord.connect_as_default()]
         for manager in managers:
             assert not hasattr(manager, "__aenter__")

@@ -92,10 +92,9 @@ def temporary_server(url: str) -> Iterator[None]:
 
     Unlike with `use_as_default`, a call to `configure` in the block takes effect.
     """
-    global _default, _in_use
     with _lock:
-        default, in_use, settings = _default, _in_use, dict(configured)
-        _default, _in_use = None, False
+        settings = dict(configured)
+        previous = _swap_default(None, False)
         _move_loop_clients(None, aside := object())
         temporary_servers.append(url)
     try:
@@ -103,7 +102,7 @@ def temporary_server(url: str) -> Iterator[None]:
         yield
     finally:
         with _lock:
-            temporary, _default, _in_use = _default, default, in_use
+            temporary, _ = _swap_default(*previous)
             _move_loop_clients(None, object())  # they are discarded when their loops have ended
             _move_loop_clients(aside, None)
             temporary_servers.remove(url)
@@ -112,6 +111,13 @@ def temporary_server(url: str) -> Iterator[None]:
             publish()
         if temporary is not None:
             temporary.close()
+
+
+def _swap_default(client: Client | None, in_use: bool) -> tuple[Client | None, bool]:
+    global _default, _in_use
+    previous = _default, _in_use
+    _default, _in_use = client, in_use
+    return previous
 
 
 def _move_loop_clients(old_key: object, new_key: object) -> None:

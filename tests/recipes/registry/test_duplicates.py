@@ -19,8 +19,10 @@ def run_for(seconds: int, *clients: Any) -> None:
             client.keep()
 
 
-def register(client: Any, port: int) -> coord.Registration:
-    return coord.Registration(client, "orders", f"127.0.0.1:{port}", id="one").open()
+def register(client: Any, port: int, *, shared: bool = False) -> coord.Registration:
+    registration = coord.Registration(client, "orders", f"127.0.0.1:{port}", id="one")
+    registration._shared = shared  # as `serving` does
+    return registration.open()
 
 
 def warned_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -53,4 +55,15 @@ def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pyte
     run_for(30, restarted)
     registration.update(weight=2)
     run_for(30, restarted)
+    assert warned_ids(caplog) == []
+
+
+def test_a_worker_that_hands_over_to_its_successor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    sandbox = Sandbox()
+    old, new = sandbox.client(), sandbox.client()
+    leaving = register(old, 1, shared=True)
+    register(new, 1, shared=True)
+    run_for(7, old, new)  # the key is read once
+    leaving.close()
+    run_for(30, old, new)
     assert warned_ids(caplog) == []
