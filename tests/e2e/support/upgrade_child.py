@@ -4,6 +4,7 @@ import itertools
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,17 @@ def record(file: str, line: object) -> None:
         stream.write(f"{line}\n")
 
 
+def hold(kind: str, lock: Any) -> None:
+    for _ in range(3):
+        with lock as held:
+            record(kind, held.fence)
+            time.sleep(0.02)
+            record(kind, held.fence)
+
+
 def main(name: str) -> None:
     assert coord.__file__.startswith(os.environ["PYTHONPATH"])
-    with coord.connect(timeout=60) as client:
+    with coord.connect(timeout=60) as client, ThreadPoolExecutor() as threads:
         queue = client.queue("jobs", ttl=60)
         worker = queue.consume(lambda job: record(f"handled-{name}", job.item), concurrency=4).start()
         locks: dict[str, Any] = {
@@ -25,11 +34,9 @@ def main(name: str) -> None:
             "writer": client.rwlock("stock", ttl=60).write(),
             "permit": client.semaphore("stock", 1, ttl=60),
         }
-        for number, (kind, lock) in enumerate(itertools.cycle(locks.items())):
-            with lock as held:
-                record(kind, held.fence)
-                time.sleep(0.01)
-                record(kind, held.fence)
+        for number in itertools.count():
+            # In sequence, one working lock would stagger the applications, and hide that another one is broken.
+            list(threads.map(hold, locks, locks.values()))
             jobs = [f"{name}-{number}-{index}" for index in range(10)]
             queue.put(jobs[0])
             queue.put_many(jobs[1:])  # a backlog, so that the workers compete for several jobs at once
