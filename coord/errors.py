@@ -284,7 +284,9 @@ class LeaseLost(CoordError):
     Attributes:
         cause: One of "expired", "revoked", "unreachable", "paused" (this process did not run in time to renew the
             lease), "history", "closed", "forked", "withdrawn", "overdue" (a time limit such as `max_hold` has passed),
-            "adopted" (a token has already been used), or "idle" (the client revoked a lease that it was not using).
+            "adopted" (a token has already been used), "idle" (the client revoked a lease that it was not using),
+            "failed" (an exception ended the client's renewals), or "insufficient" (nothing is lost, but less time is
+            guaranteed than `require` asked for).
         lease: ID of the lease.
         name: Name of the lock, election or shard that was held with the lease.
         fence: The key's create revision.

@@ -6,20 +6,22 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from coord._client.http2.dialing import SILENT
 from coord._client.leases.declarations import Declaration, Stage
 from coord._client.leases.keeper import Keeper, Outcome
-from coord._client.leases.ledger import Ledger, Ticket
+from coord._client.leases.ledger import Ticket
 from coord._client.leases.renewal import LeaseSession
 from coord._client.watch_stream.inbox import Inbox
 from coord._client.watch_stream.machine import batch_size
 from coord._core import clock
 from coord._core.backend import Backend, Session, WatchTarget
+from coord._core.backend import Ticket as RecipeTicket
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import Joined, TxnResult, WatchBatch
 from coord._core.ops import Join
@@ -34,10 +36,6 @@ T = TypeVar("T")
 
 CLEANUP_SECONDS: Final = 1.0
 """How long a caller spends on its own cleanup before the keeper takes over."""
-
-BURST_SECONDS: Final = 0.002
-"""How long the reader of a watch may work through buffered revisions before other tasks run. If it yielded after each
-one, it would fall behind whenever revisions arrive faster than a busy event loop iterates."""
 
 
 class Hub(Protocol):
@@ -115,8 +113,9 @@ class BackendBase(Backend):
             ClosedError: If the client was closed.
         """
 
-    async def _yield(self) -> None:
-        """Let the other tasks of the event loop run, if there is one."""
+    async def _yield(self) -> float:
+        """Let the other tasks of the event loop run, if there is one. Return when a reader should do so again."""
+        return math.inf
 
     # --- the backend
 
@@ -199,7 +198,7 @@ class BackendBase(Backend):
 
     def ticket(self, session: Session, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
         """See `Backend.ticket`."""
-        assert isinstance(session, LeaseSession)  # sessions only ever come from this backend
+        assert isinstance(session, LeaseSession)  # sessions and tickets only ever come from this backend
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
     def ticket_for(self, session: Session, key: bytes, value: bytes, *, holder: object) -> Ticket:
@@ -207,15 +206,18 @@ class BackendBase(Backend):
         assert isinstance(session, LeaseSession)
         return self._keeper.keeper.ledger.ticket_for(session, key, value, holder)
 
-    def hand_over(self, ticket: Any, value: bytes) -> bool:
+    def hand_over(self, ticket: RecipeTicket, value: bytes) -> bool:
         """See `Backend.hand_over`."""
-        return bool(ticket.ledger.hand_over(ticket, value))
+        assert isinstance(ticket, Ticket)
+        return ticket.ledger.hand_over(ticket, value)
 
-    async def create_key(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
+    async def create_key(
+        self, ticket: RecipeTicket | list[RecipeTicket], request: Txn | Join, *, deadline: float | None
+    ) -> Any:
         """See `Backend.create_key`."""
-        tickets = ticket if isinstance(ticket, list) else [ticket]
-        ledger: Ledger = tickets[0].ledger
-        session: LeaseSession = tickets[0].session
+        tickets = cast("list[Ticket]", ticket if isinstance(ticket, list) else [ticket])
+        ledger = tickets[0].ledger
+        session = tickets[0].session
         # A response is useless if the lease may have expired by the time it arrives.
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
         for each in tickets:
@@ -241,15 +243,16 @@ class BackendBase(Backend):
         session.check()
         return result
 
-    async def withdraw(self, *tickets: Any) -> bool:
+    async def withdraw(self, *tickets: RecipeTicket) -> bool:
         """See `Backend.withdraw`."""
         return await self._withdraw(tickets, self.now() + CLEANUP_SECONDS)
 
-    async def _withdraw(self, tickets: Sequence[Any], give_up: float) -> bool:
+    async def _withdraw(self, tickets: Sequence[RecipeTicket], give_up: float) -> bool:
         sent = self.now()
         leaving: dict[bytes, Ticket] = {}
         conditions: tuple[Compare, ...] = ()
         for ticket in tickets:
+            assert isinstance(ticket, Ticket)
             if ticket.ledger.release(ticket, give_up):
                 leaving[ticket.key] = ticket
                 conditions += ticket.conditions  # a key that changes hands is always withdrawn alone
@@ -270,24 +273,29 @@ class BackendBase(Backend):
             each.ledger.deleted(each, sent)
         return known
 
-    def hold(self, ticket: Any, holder: object) -> None:
+    def hold(self, ticket: RecipeTicket, holder: object) -> None:
         """See `Backend.hold`."""
+        assert isinstance(ticket, Ticket)
         ticket.ledger.hold(ticket, holder)
 
-    def verify(self, ticket: Any, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
+    def verify(self, ticket: RecipeTicket, fence: int, on_missing: Callable[[], None]) -> Callable[[], None]:
         """See `Backend.verify`."""
+        assert isinstance(ticket, Ticket)
         return self._keeper.keeper.key_checker.add(ticket, fence, on_missing)
 
-    def unverify(self, ticket: Any) -> None:
+    def unverify(self, ticket: RecipeTicket) -> None:
         """See `Backend.unverify`."""
+        assert isinstance(ticket, Ticket)
         ticket.verified = False
 
-    def limit(self, ticket: Any, until: float, over: Callable[[], None]) -> bool:
+    def limit(self, ticket: RecipeTicket, until: float, over: Callable[[], None]) -> bool:
         """See `Backend.limit`."""
-        return bool(ticket.ledger.limit(ticket, until, over))
+        assert isinstance(ticket, Ticket)
+        return ticket.ledger.limit(ticket, until, over)
 
-    def spent(self, ticket: Any, *, sent: float) -> None:
+    def spent(self, ticket: RecipeTicket, *, sent: float) -> None:
         """See `Backend.spent`."""
+        assert isinstance(ticket, Ticket)
         if ticket.ledger.release(ticket, self.now() + CLEANUP_SECONDS):
             ticket.ledger.deleted(ticket, sent)
 
@@ -324,19 +332,19 @@ class Watching:
     def __init__(self, backend: BackendBase, specs: Sequence[WatchSpec]) -> None:
         self._backend = backend
         hub = self._hub = backend._hub
-        self._inbox = Inbox()
+        self._inbox = Inbox(backend.now)
         self._tokens: list[int] = []
         self._yield_at = 0.0
         # Register first, so that garbage collection cancels earlier watchers if this loop is interrupted.
         self._finalizer = weakref.finalize(self, hub.drop, self._tokens)
+        self._finalizer.atexit = False  # running jobs still need their watches
         for spec in specs:
             self._tokens.append(hub.add(spec, self._inbox))
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
         if self._inbox.has_batch and self._backend.now() >= self._yield_at:
-            await self._backend._yield()
-            self._yield_at = self._backend.now() + BURST_SECONDS
+            self._yield_at = await self._backend._yield()
         # _wait returns as soon as it has dequeued a batch, so a cancellation cannot lose one.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:
@@ -361,14 +369,17 @@ class Watching:
 
     def close(self) -> None:
         """See `coord._core.backend.Watching.close`."""
-        self._finalizer()
+        if self._finalizer.alive:
+            self._hub.drop(self._tokens)  # calling the finalizer would have no effect during the exit
+            self._finalizer.detach()
         self._inbox.fail(ClosedError("the watch was closed"))
 
     @property
     def silence(self) -> float | None:
         """See `coord._core.backend.Watching.silence`."""
         try:
-            return None if self._inbox.confirmed(len(self._tokens)) is None else self._hub.lag()
+            confirmed = self._inbox.confirmed(len(self._tokens)) is not None
+            return max(self._hub.lag(), self._inbox.delay) if confirmed else None
         except CoordError:
             return None  # next() raises the error
 

@@ -28,8 +28,10 @@ from coord._core.logs import SafeLogger
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
+from coord._core.signals import is_terminating
 from coord._core.subtasks import calling_task, ended_itself
 from coord._core.waiting import Listeners, Mailbox, OneShotEvent, join
+from coord._core.weak import live_keys
 from coord.errors import ClosedError, ForkedError, WaitTimeout
 
 logger = SafeLogger("coord.background")
@@ -218,7 +220,7 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
 
     def __init__(self, backend: BlockingBackend) -> None:
         super().__init__(backend)
-        _groups.add(self)
+        _groups[self] = None
 
     def close(self) -> None:
         """Stop all tasks and wait a bounded time. The backend stays open so that they can clean up."""
@@ -252,11 +254,11 @@ class BackgroundTasks(_Tasks[BackgroundTask]):
                 handle.stop(timeout=None)
 
 
-_groups: Final[weakref.WeakSet[BackgroundTasks]] = weakref.WeakSet()
+_groups: Final = weakref.WeakKeyDictionary[BackgroundTasks, None]()
 
 
 def _finish_at_exit() -> None:
-    groups = list(_groups)
+    groups = live_keys(_groups)
     for group in groups:  # all of them first, so that their grace periods overlap
         group._end_work()
     for group in groups:
@@ -320,7 +322,7 @@ class AsyncBackgroundTask(_Task, Checked):
         try:
             await function(self._backend)
         except asyncio.CancelledError:
-            if not self._stop.fired:
+            if not self._stop.fired and not is_terminating():
                 logger.warning("the background task %r was cancelled, but not by its client", self.name)
             raise
         except Exception as error:  # noqa: BLE001 - the handle reports every error

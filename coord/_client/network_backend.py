@@ -38,6 +38,15 @@ T = TypeVar("T")
 LOOP_SECONDS: Final = 1.0
 """A blocking wait that stalls an event loop for this long causes a warning."""
 
+BURST_SECONDS: Final = 0.002
+"""How long the reader of a watch may always work through buffered revisions before other tasks run."""
+
+LONGEST_BURST_SECONDS: Final = 0.05
+"""How long the readers on a busy event loop may work together in one of its iterations."""
+
+_yielding: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]()
+"""The number of readers with a backlog on each event loop."""
+
 
 class _NetworkBackend(BackendBase):
     """Owns a client's watch stream and keeper thread.
@@ -266,5 +275,15 @@ class AsyncBackend(_NetworkBackend):
     async def _sleep(self, mailbox: AsyncMailbox, seconds: float | None) -> None:
         await mailbox.wait(seconds)
 
-    async def _yield(self) -> None:
-        await asyncio.sleep(0)
+    async def _yield(self) -> float:
+        """Give all readers together as much time as the other tasks take, or they would fall behind a busy loop."""
+        loop, paused = asyncio.get_running_loop(), self.now()
+        _yielding[loop] = _yielding.get(loop, 0) + 1
+        try:
+            await asyncio.sleep(0)
+        finally:
+            readers = _yielding.get(loop, 1)
+            _yielding[loop] = readers - 1
+        now = self.now()
+        share = (now - paused) / (2 * readers - 1)  # the pause includes the shares of the other readers
+        return now + max(BURST_SECONDS, min(share, LONGEST_BURST_SECONDS / readers))

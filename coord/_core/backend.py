@@ -135,7 +135,10 @@ class Watching(Protocol):
 
     @property
     def silence(self) -> float | None:
-        """Seconds since the server's last message, or None if the watch is not confirmed yet."""
+        """Seconds since the server's last message, or since the arrival of the oldest that the reader has not finished.
+
+        None if the watch is not confirmed yet.
+        """
         ...
 
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
+from coord._core.weak import live_keys
 from coord._system import processes
 
 if TYPE_CHECKING:
@@ -46,8 +47,8 @@ class Inherited(Protocol):
         """Reset the object in the child. Must not open descriptors or acquire locks."""
 
 
-_objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
-_sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
+_objects: Final[weakref.WeakKeyDictionary[Inherited, None]] = weakref.WeakKeyDictionary()
+_sockets: Final[weakref.WeakKeyDictionary[socket.socket, None]] = weakref.WeakKeyDictionary()
 _callbacks: Final[list[Callable[[], object]]] = []
 _blocking_threads: Final[set[int]] = set()
 _resetting_late = False
@@ -67,12 +68,12 @@ def generation() -> int:
 
 def reset_in_child(inherited: Inherited) -> None:
     """Call the object's `after_fork` in every forked child, for as long as the object exists."""
-    _objects.add(inherited)
+    _objects[inherited] = None
 
 
 def close_in_child(inherited: socket.socket) -> None:
     """Close the socket in every forked child, without affecting the parent's connection."""
-    _sockets.add(inherited)
+    _sockets[inherited] = None
 
 
 def call_in_child(callback: Callable[[], object]) -> None:
@@ -126,11 +127,11 @@ def _after_fork_in_child() -> None:
     reset_lock = threading.RLock()
     _forking_thread = 0
     _blocking_threads.clear()
-    for each in list(_sockets):
+    for each in live_keys(_sockets):
         if each.fileno() >= 0:
             with suppress(OSError):  # before a late reset, a daemon may have closed it
                 os.close(each.detach())  # gevent may defer `close` until its loop runs
-    for inherited in list(_objects):
+    for inherited in live_keys(_objects):
         inherited.after_fork()
     for callback in _callbacks:
         callback()

@@ -14,10 +14,10 @@ from collections import Counter, deque
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from coord._core import fork
+from coord._core import fork, notices
 from coord._core.logs import SafeLogger, log_fields
 from coord._core.shutdown import ExitStage, at_exit
-from coord._core.waiting import Mailbox
+from coord._core.waiting import Listeners, Mailbox
 
 BURST_LIMIT: Final = 50
 """How many messages with the same format are logged in `BURST_SECONDS`. The others are only counted."""
@@ -53,6 +53,8 @@ class LogQueue:
         """Start empty in a forked child. The parent logs the pending messages."""
         self._pending = deque[tuple[_Format, _Details]]()
         self._writing = threading.Lock()  # never waited for
+        self._written = Listeners()
+        self._waits_end = math.inf
         self._counts = Counter[_Format]()
         self._omitted: dict[_Format, _Details] = {}  # the last omitted message
         self._burst_end = -math.inf
@@ -69,9 +71,22 @@ class LogQueue:
         """Log a message in the background."""
         if level < logger.getEffectiveLevel() or level <= logging.root.manager.disable:  # isEnabledFor takes a mutex
             return
+        if not self._pending:
+            self._waits_end = math.inf
         self._pending.append((_Format(logger, level, text), _Details(args, extra or {}, exc_info)))
         if not self._writing.locked():
-            self._start()
+            notices.postpone(self._start)
+
+    def wait_written(self, timeout: float) -> None:
+        """Wait until no message is pending. All waits for one backlog share the timeout of the first."""
+        mailbox = Mailbox()
+        remove = self._written.add(mailbox.post)
+        try:
+            if self._pending:
+                self._waits_end = min(self._waits_end, time.monotonic() + timeout)
+                mailbox.wait(self._waits_end - time.monotonic())
+        finally:
+            remove()
 
     def flush(self, timeout: float = 1.0) -> None:
         """Wait until the pending messages and summaries have been logged."""
@@ -103,7 +118,12 @@ class LogQueue:
             self._summarize()
         while self._pending or self._omitted:
             for _ in range(len(self._pending)):  # a backlog is one burst, however slow the handler is
-                self._write(*self._pending.popleft())
+                try:
+                    self._write(*self._pending[0])
+                finally:
+                    self._pending.popleft()  # last, so that `wait_written` also waits for this message
+            if not self._pending:
+                self._written.notify()
             if time.monotonic() >= self._burst_end:
                 self._summarize()
             elif self._omitted:

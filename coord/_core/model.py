@@ -343,6 +343,8 @@ class ConnectionState(enum.Enum):
     NEW: No request has been made yet. CONNECTED: The servers are responding. SUSPENDED: No server has responded for 3
     seconds; the client keeps trying. LOST: One of the client's leases was lost, along with its locks. RECONNECTED: The
     servers are responding again after SUSPENDED or LOST.
+
+    If an exception has ended the thread that renews leases, the client stays LOST and must be replaced.
     """
 
     NEW = "new"

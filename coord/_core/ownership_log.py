@@ -13,6 +13,7 @@ logger = SafeLogger("coord.ownership")
 
 _EXPLANATIONS: Final = {
     "expired": "the server no longer has its lease",
+    "failed": "an exception ended the thread that renews its lease",
     "history": "the cluster was replaced or restored",
     "overdue": "it was held for longer than its time limit",
     "paused": "this process did not run in time to renew its lease",

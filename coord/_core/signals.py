@@ -34,6 +34,11 @@ def exit_on_sigterm() -> None:
         signal.signal(signal.SIGTERM, _leave)
 
 
+def is_terminating() -> bool:
+    """Return whether the handler of `exit_on_sigterm` has begun to end the process."""
+    return signal.getsignal(signal.SIGTERM) is _ignore
+
+
 def _leave(*_: object) -> None:
     signal.signal(signal.SIGTERM, _ignore)
     terminating.notify()

@@ -21,6 +21,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.misuse import Checked
 from coord._core.signals import BeforeSigterm, exit_on_sigterm, terminating
 from coord._core.waiting import join
+from coord._core.weak import live_keys
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes.queue.attempt import Attempt
 from coord.recipes.queue.dispatch import Dispatcher, Take
@@ -34,10 +35,9 @@ _terminated: Final[dict[Background, object]] = {}
 
 def _stop_all() -> None:
     """Stop all workers together, so that their grace periods overlap."""
-    for reference in _workers.keyrefs():  # a copy, because another thread may start a worker
-        if (handle := reference()) is not None:
-            _terminated[handle] = _workers[handle]
-            handle.abandon()
+    for handle in live_keys(_workers):
+        _terminated[handle] = _workers[handle]
+        handle.abandon()
 
 
 terminating.add(_stop_all)
@@ -64,7 +64,8 @@ class _WorkerBase(Checked):
         self._warning.detach()
         helpers: set[Any] = set()
         handle = self._client._background(partial(work, helpers), name=f"consume {self._queue}")
-        handle.outlasts_close, handle.grace, handle.helpers = True, self._grace, helpers
+        handle.grace, handle.helpers = self._grace, helpers
+        handle.outlasts_close = True  # last: without `grace`, a concurrent exit would wait indefinitely
         _workers[handle] = loop
         return handle
 

@@ -17,7 +17,8 @@ from tests.support.waiting import PATIENCE
 
 
 def test_a_view_applies_every_revision_of_a_burst_and_lets_other_tasks_run(monkeypatch) -> None:
-    monkeypatch.setattr("coord._client.backend.BURST_SECONDS", 0)
+    monkeypatch.setattr("coord._client.network_backend.BURST_SECONDS", 0)
+    monkeypatch.setattr("coord._client.network_backend.LONGEST_BURST_SECONDS", 0)
     applied: dict[int, int] = {}  # the iteration of the event loop in which each level was applied
     iteration = 0
 

@@ -47,7 +47,6 @@ class HealthMonitor:
     clears `steady` last and a response sets it first, so that the next response corrects the result of any race.
 
     Attributes:
-        health: The current state.
         steady: Whether the last report was a success, so that further successes need not be reported.
         reconnected: Notified by the first response after a failure, however brief the outage was.
     """
@@ -58,11 +57,17 @@ class HealthMonitor:
 
     def after_fork(self) -> None:
         """Reset to the NEW state: a forked child inherits neither connections nor listeners."""
-        self.health = Health(ConnectionState.NEW, time.time())
+        self._health = Health(ConnectionState.NEW, time.time())
+        self._final: Health | None = None  # separate, so that no concurrent report can overwrite it
         self.steady = False
         self._outage: dict[None, Outage] = {}  # `setdefault` and `pop` are atomic
         self._listeners = Listeners()
         self.reconnected = Listeners()
+
+    @property
+    def health(self) -> Health:
+        """The current state."""
+        return self._final or self._health
 
     @property
     def outage(self) -> Outage | None:
@@ -105,9 +110,15 @@ class HealthMonitor:
             # The servers are reachable. Without this, an application that sends no more requests would stay LOST.
             self._become(ConnectionState.RECONNECTED)
 
-    def _become(self, state: ConnectionState, error: CoordError | None = None) -> None:
-        self.health = Health(state, time.time(), error)
+    def keeper_failed(self, error: CoordError) -> None:
+        """Report that the client can no longer renew leases. It stays LOST, however well the servers respond."""
+        self._final = Health(ConnectionState.LOST, time.time(), error)
         self._listeners.notify()
+
+    def _become(self, state: ConnectionState, error: CoordError | None = None) -> None:
+        if self._final is None:
+            self._health = Health(state, time.time(), error)
+            self._listeners.notify()
 
     def listen(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after every change, in the reporting thread. Returns a function that removes it."""

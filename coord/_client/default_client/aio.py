@@ -20,6 +20,7 @@ from coord._client.default_client.settings import (
 )
 from coord._core.misuse import async_context_manager
 from coord._core.shutdown import ExitStage, at_exit
+from coord._core.weak import live_keys
 
 connect = AsyncClient
 """Create a client: ``async with coord.aio.connect() as client``."""
@@ -65,9 +66,8 @@ def discard_ended_loops() -> None:
 
     Their leases are revoked, unless a guard is still in use.
     """
-    for reference in loop_clients.keyrefs():
-        loop = reference()
-        if loop is not None and loop.is_closed():
+    for loop in live_keys(loop_clients):
+        if loop.is_closed():
             for left in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
                 left._core.closed = True  # suppresses the unclosed-client warning
 
@@ -75,9 +75,9 @@ def discard_ended_loops() -> None:
 def _mark_closed_at_exit() -> None:
     """Suppress the unclosed-client warning, because applications are not expected to close a default client."""
     # The clients stay referenced: the garbage collector could finalize their sockets first, which also warns.
-    for loop, clients in list(loop_clients.items()):
+    for loop in live_keys(loop_clients):
         if loop.is_closed():
-            for client in list(clients.values()):
+            for client in list(loop_clients.get(loop, {}).values()):
                 client._core.closed = True
 
 

@@ -31,6 +31,7 @@ from coord._core.durations import Timeout, timeout_seconds
 from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.shutdown import ExitStage, at_exit
+from coord._core.weak import live_keys
 from coord.errors import UsageError
 
 connect = Client
@@ -128,7 +129,7 @@ def _move_loop_clients(old_key: object, new_key: object) -> None:
 
 def clients_in_use() -> list[Any]:
     """Return the open default clients that were created from `configure` or the environment."""
-    loops = [clients.get(None) for loop, clients in list(loop_clients.items()) if not loop.is_closed()]
+    loops = [loop_clients.get(loop, {}).get(None) for loop in live_keys(loop_clients) if not loop.is_closed()]
     return [each for each in (_default if _in_use else None, *loops) if each is not None and each._core.unclosed]
 
 

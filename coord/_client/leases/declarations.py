@@ -170,7 +170,8 @@ class Declaration:
         """
         if self.stage is not Stage.KEPT:
             raise self.error or ClosedError("the declaration was withdrawn")
-        previous, self._version = self._version, _Version(value)
+        previous = self._version
+        self._version = _Version(value)  # before `_stored` is read, so that a put that ends now is followed by another
         self.last_error = None
         if self._pace and self._stored is not previous and previous.error is None:
             return  # the pending put picks up the new value, so a burst of updates wakes the keeper only once

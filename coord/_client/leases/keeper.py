@@ -312,7 +312,7 @@ class Keeper:
         self._failure = cause
         for session in self._sessions:
             session.last_error = self.closed_error()
-        self.lose_all("unreachable")
+        self.lose_all("failed")
 
     def closed_error(self) -> CoordError:
         """Return the error for a call that needs the keeper after it was closed. May be called from any thread."""
@@ -414,11 +414,15 @@ class Keeper:
     def _run_callbacks(self) -> None:
         callbacks = self._context.callbacks
         while callbacks:
-            callback = callbacks.popleft()
-            try:
-                callback()
-            except (Exception, SystemExit) as error:  # noqa: BLE001  # a failing callback must not stop lease renewal
-                log_queue.add(logger, logging.ERROR, "a keeper callback failed", exc_info=error)
+            run_callback(callbacks.popleft())
+
+
+def run_callback(callback: Callable[[], object]) -> None:
+    """Call a function in the keeper's thread, and log its exception."""
+    try:
+        callback()
+    except (Exception, SystemExit) as error:  # noqa: BLE001  # a failing callback must not stop lease renewal
+        log_queue.add(logger, logging.ERROR, "a keeper callback failed", exc_info=error)
 
 
 def _already_maintained(key: bytes) -> UsageError:

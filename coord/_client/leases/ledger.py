@@ -96,8 +96,9 @@ class Ledger:
 
     def hand_over(self, ticket: Ticket, value: bytes) -> bool:
         """See `coord._core.backend.Backend.hand_over`."""
-        # This comes first, so that a deletion is either conditional or has been decided before the check below.
-        ticket.reuse_prefix, ticket.only_value = None, value
+        ticket.reuse_prefix = None  # first: a conditional deletion may leave the key, which must then not be reused
+        # This comes next, so that a deletion is either conditional or has been decided before the check below.
+        ticket.only_value = value
         return ticket.owner is TicketOwner.HOLDER and self._context.clock() < ticket.expires_at
 
     def begin_creation(self, ticket: Ticket, give_up: float) -> None:
@@ -136,7 +137,8 @@ class Ledger:
         previous = ticket.expires_at
         if ticket.owner is not TicketOwner.HOLDER or previous <= self._context.clock():
             return False
-        ticket.on_expiry, ticket.expires_at = on_expiry, expires_at
+        ticket.on_expiry = on_expiry  # first, so that the keeper never expires a ticket without telling its holder
+        ticket.expires_at = expires_at
         in_time = self._context.clock() < previous  # otherwise the keeper may have acted on the previous limit
         if not in_time:
             ticket.expires_at = previous

@@ -252,7 +252,8 @@ class LeaseSession:
         self._backoff.reset()
         self.last_error = None
         if self.phase is Phase.REQUESTED:
-            self.phase, self.used = Phase.LIVE, now
+            self.used = now
+            self.phase = Phase.LIVE  # after `proven_until`, or another thread would find the new lease expired
             self._notify_waiters(self)
         else:
             self.check_due = True

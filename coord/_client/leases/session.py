@@ -8,6 +8,7 @@ from functools import partial
 from typing import Literal
 
 from coord._client.leases.renewal import LeaseSession
+from coord._core import notices
 from coord._core.callables import call_listener, check_inline
 from coord._core.model import LeaseState
 
@@ -69,4 +70,4 @@ class Session:
             UsageError: If it is not a plain function without arguments.
         """
         check_inline(callback, [])
-        return self._session.on_lost(partial(call_listener, callback))
+        return self._session.on_lost(partial(notices.postpone, partial(call_listener, callback)))

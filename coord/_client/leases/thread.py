@@ -7,6 +7,7 @@ own connections, so neither a blocked event loop nor a burst of calls can delay 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -21,19 +22,23 @@ from coord._client import calls
 from coord._client.calls import Call
 from coord._client.connection.history import History
 from coord._client.http2.waker import Waker, check_poll
-from coord._client.leases.keeper import Keeper
+from coord._client.leases.keeper import Keeper, run_callback
 from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
 from coord._client.leases.sender import RequestSender, Revive
 from coord._client.settings import Settings
-from coord._core import clock, fork
+from coord._core import clock, fork, notices
+from coord._core.log_queue import log_queue
+from coord._core.logs import SafeLogger
 from coord._core.process_key import process_keys_enabled
+from coord._core.shortage import SHORTAGE_PAUSE_SECONDS
 from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
 from coord._core.waiting import OneShotEvent
+from coord._core.weak import live_keys
 from coord._system import exits
 from coord._wire.methods import OWNER_METADATA
 from coord.errors import ClusterReset, CoordError
 
-logger = logging.getLogger("coord.keeper")
+logger = SafeLogger("coord.keeper")
 
 CLOSE_SECONDS: Final = 1.0
 """How long a closing client spends revoking its leases. Any that remain are left to expire."""
@@ -60,7 +65,7 @@ class KeeperThread:
         self._history = history
         self._namespace = namespace
         self._reset()
-        _threads.add(self)
+        _threads[self] = None
         fork.reset_in_child(self)
 
     def _reset(self) -> None:
@@ -140,28 +145,42 @@ class KeeperThread:
         cleanup = ExitStack()
         try:
             cleanup.callback(self.ended.fire)
-            cleanup.callback(_threads.discard, self)
+            cleanup.callback(_threads.pop, self, None)
             sender = RequestSender(self._settings, self._history, self._revive, self._on_no_server)
             cleanup.callback(sender.close)
             cleanup.callback(self._history.on_lost(self._on_cluster_reset))
             cleanup.callback(self._history.monitor.reconnected.add(self.keeper.check_keys))
             while not self.keeper.closed:
-                for request in self.keeper.poll(clock.now()):
-                    done = partial(self._on_done, request)
-                    sender.send(self._call_for(request), request.deadline, done, request.slow_at)
-                until = self.keeper.next_wake()
-                self._waker.wait(None if until is None else until - clock.now())
-                while self._events:
-                    self._events.popleft()()
+                self._turn(sender)
         except BaseException as error:
-            self.keeper.fail(error)
+            self._fail(error)
             raise
         finally:
-            with cleanup:  # also if the keeper fails again
+            with cleanup, notices.batch(run_callback):  # also if the keeper fails again
                 self._closing = True
                 self.keeper.close(clock.now())
                 self.keeper.lose_all("closed")
                 self.keeper.poll(clock.now())  # runs the callbacks of the lost sessions
+
+    def _turn(self, sender: RequestSender) -> None:
+        """Handle what has happened, send the requests that are due, and wait for more work."""
+        with notices.batch(run_callback):
+            while self._events:
+                self._events.popleft()()
+            requests = [] if self.keeper.closed else self.keeper.poll(clock.now())
+        for request in requests:
+            sender.send(self._call_for(request), request.deadline, partial(self._on_done, request), request.slow_at)
+        longest = math.inf if notices.start_refused() else SHORTAGE_PAUSE_SECONDS
+        if not self.keeper.closed:
+            until = self.keeper.next_wake()
+            self._waker.wait(longest if until is None else min(longest, until - clock.now()))
+
+    def _fail(self, error: BaseException) -> None:
+        """Give up for good: an unknown exception may have left the keeper in any state."""
+        self.keeper.fail(error)
+        self._history.monitor.keeper_failed(self.keeper.closed_error())
+        text = "the thread that renews leases has failed; this client can no longer own anything and must be replaced"
+        log_queue.add(logger, logging.ERROR, text, exc_info=error)
 
     def _on_done(self, request: Request, result: Any, error: CoordError | None) -> None:
         if error is None and isinstance(request, Renew):
@@ -192,12 +211,12 @@ class KeeperThread:
         return ()
 
 
-_threads: Final[weakref.WeakSet[KeeperThread]] = weakref.WeakSet()
+_threads: Final = weakref.WeakKeyDictionary[KeeperThread, None]()
 
 
 def _revoke_at_exit() -> None:
     """Revoke all leases of this process, so that other clients need not wait for them to expire."""
-    running = [each for each in _threads if each.running]
+    running = [each for each in live_keys(_threads) if each.running]
     for each in running:
         each.stop()
     deadline = time.monotonic() + CLOSE_SECONDS + 0.5

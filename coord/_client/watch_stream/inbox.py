@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 
+from coord._core import clock
 from coord._core.model import WatchBatch
 from coord._core.waiting import Listeners, Post
 from coord.errors import CoordError
@@ -18,8 +20,10 @@ class Inbox:
     One reader may have several watchers, identified by their tokens.
     """
 
-    def __init__(self) -> None:
-        self._batches: deque[tuple[int, WatchBatch]] = deque()
+    def __init__(self, now: Callable[[], float] = clock.now) -> None:
+        self._now = now
+        self._batches: deque[tuple[float, int, WatchBatch]] = deque()  # each with its time of arrival and its token
+        self._taken_arrival = math.inf  # of the batch that the reader is working on
         self._confirmed: dict[int, int] = {}
         self._error: CoordError | None = None
         self._listeners = Listeners()
@@ -28,7 +32,7 @@ class Inbox:
 
     def push(self, token: int, batch: WatchBatch) -> None:
         """Add a batch."""
-        self._batches.append((token, batch))
+        self._batches.append((self._now(), token, batch))
         self._listeners.notify()
 
     def confirm(self, token: int, revision: int) -> None:
@@ -49,6 +53,15 @@ class Inbox:
         """Whether `take` would return a batch."""
         return bool(self._batches)
 
+    @property
+    def delay(self) -> float:
+        """Seconds since the oldest unfinished batch arrived, or 0. A batch is finished at the next call to `take`."""
+        try:
+            arrival = self._batches[0][0]
+        except IndexError:
+            arrival = math.inf
+        return max(0.0, self._now() - min(arrival, self._taken_arrival))
+
     def take(self) -> tuple[int, WatchBatch] | None:
         """Pop the next batch and return it with its watcher's token, or None if there is none yet.
 
@@ -58,8 +71,10 @@ class Inbox:
         # The error is read first. If there is one, every batch that came before it is already in the queue.
         error = self._error
         try:
-            return self._batches.popleft()
+            self._taken_arrival = self._batches[0][0]  # first, so that `delay` never misses the batch
+            return self._batches.popleft()[1:]
         except IndexError:
+            self._taken_arrival = math.inf
             if error is not None:
                 raise error from error.__cause__
             return None

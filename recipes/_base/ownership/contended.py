@@ -110,7 +110,8 @@ class AsyncGuarded(AsyncContended[A], ABC):
         await guard.__aenter__()
         guard._kept_in = weakref.ref(self._held)
         # Store the guard last, so that an earlier Ctrl-C leaves it to be garbage-collected and released.
-        self._held[guard], self._entered[guard] = owner, runner
+        self._held[guard] = owner
+        self._entered[guard] = runner  # after `_held`, or an exit in another thread would take it for released
         return guard
 
     async def __aexit__(

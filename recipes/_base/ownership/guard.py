@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import math
 import sys
 import threading
@@ -24,11 +23,12 @@ from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Final, Literal, NamedTuple, ParamSpec, Self, TypeVar
 
-from coord._core import events
+from coord._core import clock, events, notices
 from coord._core.backend import Backend, Session
 from coord._core.callables import async_notify, call, check_inline, notify
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, seconds, timeout_seconds, ttl_seconds
+from coord._core.log_queue import log_queue
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.ownership_log import log_loss
@@ -42,12 +42,14 @@ from coord.recipes._base.ownership.handover import detach
 from coord.recipes._base.ownership.hold import Hold, call_weakly
 from coord.recipes._base.retry import Retrier
 
-logger = logging.getLogger("coord.lock")
 P = ParamSpec("P")
 T = TypeVar("T")
 
 ENDED: Final = (LeaseState.LOST, LeaseState.RELEASED)
 """The states of a guard that no longer proves ownership."""
+
+LOG_SECONDS: Final = 0.1
+"""How long `on_lost`, which may end the process, waits for the loss to be logged."""
 
 _serials: Final = itertools.count()
 
@@ -91,7 +93,6 @@ class GuardBase(Checked):
     _loss_cause = ""  # set when the release finds that ownership had been lost
     _max_hold: float | None = None  # the duration with which `extend` restarts the limit on the holding time
     _interrupted = False  # the holder has been signaled to stop
-    _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
     _report_end: events.EmitEnd | None = None
     _executor: Executor | None = None  # runs `to_thread`; None for the event loop's default executor
@@ -105,7 +106,8 @@ class GuardBase(Checked):
         self._terms = terms
         self._on_lost = on_lost
         self._releasable = [True]  # popping is atomic, so only one of two concurrent releases proceeds
-        self._waiters: list[tuple[Callable[[], bool], Callable[[], None]]] = []
+        self._unnotified = [True]  # likewise for two threads that notice a loss
+        self._waiters: list[Callable[[], None]] = []
         cleanups: list[Callable[[], None]] = [partial(_forget, self._serial)]
         if events.listeners:
             self._report_end = events.emit_acquired(self._kind.lower(), name, hold.fence, hold.waited)
@@ -183,20 +185,22 @@ class GuardBase(Checked):
         """Verify that ownership is guaranteed for at least the duration `safe`, and return the seconds remaining.
 
         Raises:
-            LockLost: If ownership was lost, or is not guaranteed for that long.
+            LockLost: If ownership was lost, or is not guaranteed for that long. In the latter case, the cause is
+                "unreachable" if a renewal is overdue, otherwise "insufficient".
             NotOwner: If the guard was released.
         """
         self.check()
         left, needed = self.remaining(), seconds(safe, "safe")
         if left < needed:
             text = f"{self._label} may expire in {left:.2f} s, but {needed:.2f} s are required"
-            raise self._loss_type(text, cause="unreachable", lease=self.lease, name=self.name, remaining=left)
+            cause = self.cause or ("unreachable" if self.state is LeaseState.UNSURE else "insufficient")
+            raise self._loss_type(text, cause=cause, lease=self.lease, name=self.name, remaining=left)
         return left
 
     def _retain(self, owner: object) -> None:
         """Keep `owner`, which refers to this guard and its client, alive until the guard is released or lost."""
         _retained[self._serial] = owner
-        if self._notified or self._released:  # another thread was faster
+        if not self._unnotified or self._released:  # another thread was faster
             _forget(self._serial)
 
     def _limit_hold(self, length: float) -> None:
@@ -210,8 +214,11 @@ class GuardBase(Checked):
         self.check()
         if self._max_hold is not None:
             length = self._max_hold if duration is None else seconds(duration, what)
+            before = self._hold.expires_at
             if not self._hold.expire_at(self._hold.backend.now() + length):
                 raise self._loss()
+            if self._hold.expires_at < before:
+                self._wake_waiters()
 
     @property
     def _label(self) -> str:
@@ -243,9 +250,8 @@ class GuardBase(Checked):
         return self._interrupted or self.state in ENDED
 
     def _wake_waiters(self) -> None:
-        for is_set, wake in list(self._waiters):
-            if is_set():
-                wake()
+        for wake in list(self._waiters):
+            wake()
 
     def _interrupt(self) -> None:
         """Set `lost`, so that the code running under the guard stops."""
@@ -254,14 +260,23 @@ class GuardBase(Checked):
 
     def _notify_loss(self) -> None:
         """Notify the holder of the loss, once. This may run in the keeper's thread, so it must not block."""
-        if not self._notified and not self._released:
-            self._notified, cause = True, self.cause
-            _forget(self._serial)
-            self._interrupt()
-            self._log_loss(cause)  # before `on_lost`, which may end the process
-            self._handle_loss()
-            if self._report_end is not None:
-                self._report_end(events.Lost, cause)
+        cause = self.cause  # first, because a concurrent release changes it
+        if self._released:
+            return
+        try:
+            self._unnotified.pop()
+        except IndexError:
+            return
+        _forget(self._serial)
+        self._interrupt()
+        self._log_loss(cause)  # before `on_lost`, which may end the process
+        self._handle_loss()
+        if self._report_end is not None:
+            notices.postpone(partial(self._report_end, events.Lost, cause))
+
+    def _notice_loss(self) -> None:
+        """Notify in place of the keeper. A waiter may release the guard next, which would suppress `on_lost`."""
+        self._notify_loss()
 
     def _handle_loss(self) -> None:
         """Schedule the `on_lost` callback."""
@@ -280,9 +295,11 @@ class GuardBase(Checked):
         """Mark the guard as released, for callers that delete the key themselves. Return False if it already was."""
         _forget(self._serial)
         try:
-            self._released, self._loss_cause = self._releasable.pop(), self._loss_cause or self._hold.gone
+            self._releasable.pop()
         except IndexError:
             return False
+        self._loss_cause = self._loss_cause or self._hold.gone
+        self._released = True  # last, so that no other thread sees a lost guard as RELEASED
         self._notify_release()
         if self._loss_cause:
             self._log_loss(self._loss_cause)
@@ -297,9 +314,11 @@ class GuardBase(Checked):
         _forget(self._serial)
         cause = (self.cause or "revoked") if self.state is LeaseState.LOST else ""
         try:
-            self._released, self._loss_cause = self._releasable.pop(), cause
+            self._releasable.pop()
         except IndexError:
             return False
+        self._loss_cause = cause
+        self._released = True  # last, so that no other thread sees a lost guard as RELEASED
         try:
             self._notify_release()  # the next owner may start long before the response arrives
         finally:
@@ -396,7 +415,7 @@ class AsyncGuardEvent(Checked):
     """A read-only event for the `lost` and `ended` properties of a guard."""
 
     def __init__(self, guard: GuardBase, is_set: Callable[[], bool]) -> None:
-        self._waiters = guard._waiters
+        self._guard = guard
         self._is_set = is_set
 
     def __repr__(self) -> str:
@@ -411,12 +430,24 @@ class AsyncGuardEvent(Checked):
 
     async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait for the event. Return False if `timeout` seconds pass first."""
-        mailbox = AsyncMailbox()
-        self._waiters.append(waiter := (self._is_set, mailbox.post))
+        limit = timeout_seconds(at_least_zero(timeout), None)
+        until = math.inf if limit is None else clock.now() + limit
+        guard, mailbox = self._guard, AsyncMailbox()
+        guard._waiters.append(mailbox.post)
         try:
-            return self.is_set() or await mailbox.wait(timeout_seconds(at_least_zero(timeout), None))
+            # The keeper may be stalled, so wake up at the deadline. It is read before the event: if no time is left
+            # and the event is still unset afterwards, the guard has been released and has no deadline.
+            guaranteed = guard.remaining()
+            while not self.is_set():
+                if (left := until - clock.now()) <= 0:
+                    return False
+                await mailbox.wait(min(left, guaranteed or math.inf))
+                guaranteed = guard.remaining()
+            if guard.state is LeaseState.LOST and guard.cause != "forked":
+                guard._notice_loss()
+            return True
         finally:
-            self._waiters.remove(waiter)
+            guard._waiters.remove(mailbox.post)
 
 
 class BlockGuard(GuardBase):
@@ -445,7 +476,14 @@ class BlockGuard(GuardBase):
     def _handle_loss(self) -> None:
         if self._on_lost is not None:
             # A slow callback must not delay lease renewals.
-            threading.Thread(target=notify, args=(self._on_lost, self), name="coord-on-lost", daemon=True).start()
+            thread = threading.Thread(
+                target=self._call_on_lost, args=[self._on_lost], name="coord-on-lost", daemon=True
+            )
+            notices.postpone(partial(notices.start_soon, thread))
+
+    def _call_on_lost(self, on_lost: Callable[[Any], object]) -> None:
+        log_queue.wait_written(LOG_SECONDS)
+        notify(on_lost, self)
 
 
 @contextmanager
@@ -502,14 +540,23 @@ class AsyncBlockGuard(GuardBase):
         self._block, self._executor = asyncio.current_task(), executor
 
     def _handle_loss(self) -> None:
-        try:
-            self._loop.call_soon_threadsafe(self._handle_loss_on_loop)
-        except RuntimeError:
-            logger.debug("%r was lost after its event loop was closed", self.name)
+        notices.call_in_loop(self._loop, self._handle_loss_on_loop)
+
+    def _notice_loss(self) -> None:
+        super()._notice_loss()
+        if asyncio.get_running_loop() is self._loop:
+            self._start_on_lost()
+
+    def _start_on_lost(self) -> None:
+        if self._on_lost is not None and self._callback is None and not self._released:
+            self._callback = asyncio.create_task(self._call_on_lost(self._on_lost))
+
+    async def _call_on_lost(self, on_lost: Callable[[Any], object]) -> None:
+        log_queue.wait_written(LOG_SECONDS)  # an `await` would let the block unwind first
+        await async_notify(on_lost, self)
 
     def _handle_loss_on_loop(self) -> None:
-        if self._on_lost is not None and not self._released:
-            self._callback = asyncio.create_task(async_notify(self._on_lost, self))
+        self._start_on_lost()
         self._end_block()  # last, so that the callback starts before the block unwinds
 
     def _end_block(self) -> None:

@@ -44,10 +44,12 @@ class Hold:
         key: The last key. `ticket` and `fence` also refer to it.
         waited: The seconds spent waiting for the keys.
         value: The value of the key, if it can be handed over.
-        gone: Why the server no longer has a key, once it has said so.
+        gone: Why a key no longer exists, once the server has said so or the keeper has begun to delete it.
         expires_at: When ownership ends, if the holding time is limited.
         linger: How much later the client deletes the keys.
     """
+
+    _requested = math.inf  # the argument of the latest call to `expire_at`
 
     def __init__(self, backend: Backend, *keys: OwnedKey, waited: float = 0.0, value: bytes | None = None) -> None:
         self.backend, self.keys, self.waited, self.value = backend, keys, waited, value
@@ -94,10 +96,19 @@ class Hold:
 
     def expire_at(self, until: float) -> bool:
         """Schedule the client to release the keys at this time. Return False if it has already done so."""
-        over = self._listeners.notify
-        limited = all(self.backend.limit(each.ticket, until + self.linger, over) for each in self.keys)
-        self.expires_at = until if limited else min(until, self.expires_at)
-        return limited
+        over = partial(call_weakly, weakref.ref(self), Hold._expired)
+        self._requested = until
+        while True:
+            limited = all(self.backend.limit(each.ticket, until + self.linger, over) for each in self.keys)
+            self.expires_at = until if limited else min(until, self.expires_at)
+            # Checked last: if this call has overwritten a part of a later one, it repeats that one.
+            if self._requested == until:
+                return limited
+            until = self._requested
+
+    def _expired(self) -> None:
+        self.gone = self.cause or "overdue"  # final, whatever a concurrent `expire_at` stores
+        self._listeners.notify()
 
     async def withdraw(self) -> bool:
         """Delete the keys. Return False if one was already gone, which reveals a loss since the last renewal."""

@@ -318,7 +318,7 @@ async def with_session(
                 raise ClosedError("the client was closed") from loss
             if loss.cause == "forked":
                 raise ForkedError("the client was created in the parent process") from loss
-            if loss.cause not in ("expired", "unreachable", "paused", "revoked", "idle"):
+            if loss.cause not in ("expired", "unreachable", "paused", "revoked", "idle", "failed"):
                 raise
 
 

@@ -152,7 +152,8 @@ class LiveViewBase(Checked, Generic[M]):
     def age(self) -> float:
         """Seconds since the server last confirmed this state, or infinity if the state was loaded from a file.
 
-        This is normally less than 15 seconds, because an idle watch is checked every 10 seconds.
+        This is normally less than 15 seconds, because an idle watch is checked every 10 seconds. If changes have
+        arrived and are not applied yet, it is at least the time for which the oldest has been waiting.
 
         Raises:
             UsageError: If the view has not been opened.

@@ -3,14 +3,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Literal
 
+from coord._core import clock
 from coord._core.callables import call, check_inline
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
-from coord._core.model import DEFAULT, TxnResult
+from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.waiting import Mailbox, in_thread
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.ownership.guard import BlockGuard, GuardBase, P, T
@@ -21,7 +23,7 @@ class GuardEvent(Checked):
     """A read-only event for the `lost` and `ended` properties of a guard."""
 
     def __init__(self, guard: GuardBase, is_set: Callable[[], bool]) -> None:
-        self._waiters = guard._waiters
+        self._guard = guard
         self._is_set = is_set
 
     def __repr__(self) -> str:
@@ -36,12 +38,24 @@ class GuardEvent(Checked):
 
     def wait(self, timeout: Duration | None = None) -> bool:
         """Wait for the event. Return False if `timeout` seconds pass first."""
-        mailbox = Mailbox()
-        self._waiters.append(waiter := (self._is_set, mailbox.post))
+        limit = timeout_seconds(at_least_zero(timeout), None)
+        until = math.inf if limit is None else clock.now() + limit
+        guard, mailbox = self._guard, Mailbox()
+        guard._waiters.append(mailbox.post)
         try:
-            return self.is_set() or mailbox.wait(timeout_seconds(at_least_zero(timeout), None))
+            # The keeper may be stalled, so wake up at the deadline. It is read before the event: if no time is left
+            # and the event is still unset afterwards, the guard has been released and has no deadline.
+            guaranteed = guard.remaining()
+            while not self.is_set():
+                if (left := until - clock.now()) <= 0:
+                    return False
+                mailbox.wait(min(left, guaranteed or math.inf))
+                guaranteed = guard.remaining()
+            if guard.state is LeaseState.LOST and guard.cause != "forked":
+                guard._notice_loss()
+            return True
         finally:
-            self._waiters.remove(waiter)
+            guard._waiters.remove(mailbox.post)
 
 
 class Guard(BlockGuard):
