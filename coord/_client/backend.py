@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import weakref
 from abc import abstractmethod
@@ -23,15 +24,18 @@ from coord._core import clock
 from coord._core.backend import Backend, Session, WatchTarget
 from coord._core.backend import Ticket as RecipeTicket
 from coord._core.error_groups import TRANSIENT
+from coord._core.logs import SafeLogger
 from coord._core.model import Joined, TxnResult, WatchBatch
 from coord._core.ops import Join
 from coord._core.ownership_log import KeyLabel
+from coord._core.shortage import SHORTAGE_PAUSE_SECONDS, is_shortage
 from coord._core.waiting import Listen, OneShotEvent, Post
 from coord._wire.error_mapping import LEADER_LOST
 from coord._wire.watch import WatchSpec
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
 from coord.ops import Compare, Txn
 
+logger = SafeLogger("coord.background")
 T = TypeVar("T")
 
 CLEANUP_SECONDS: Final = 1.0
@@ -142,6 +146,27 @@ class BackendBase(Backend):
     def _start_keeper(self) -> None:
         """Ensure that the keeper is running."""
 
+    def _resume_hub(self) -> None:
+        """Start the watch stream, if a shortage has prevented that."""
+
+    async def _outlast_shortage(
+        self, start: Callable[[], None], deadline: float | None, session: Session | None = None
+    ) -> None:
+        """Call `start` until it no longer lacks a thread or a descriptor. Raise `CallTimeout` at the deadline."""
+        until = math.inf if deadline is None else deadline
+        for attempt in itertools.count():
+            try:
+                start()
+                return
+            except (OSError, RuntimeError) as error:
+                if not is_shortage(error):
+                    raise
+                if self.now() >= until:
+                    raise CallTimeout(f"timed out waiting for a thread or a file descriptor: {error}") from error
+                if not attempt:
+                    logger.warning("waiting for a thread or a file descriptor: %s", error)
+            await self.sleep(until=min(until, self.now() + SHORTAGE_PAUSE_SECONDS), session=session)
+
     now = staticmethod(clock.now)  # pyright: ignore[reportAssignmentType]  # a method would add a call
     """See `Backend.now`."""
 
@@ -176,7 +201,7 @@ class BackendBase(Backend):
         live = keeper.live(ttl)
         if live is not None:
             return live
-        self._start_keeper()
+        await self._outlast_shortage(self._start_keeper, deadline)
         if deadline is not None and self.now() >= deadline:
             raise CallTimeout("the deadline passed before a lease was requested")
         outcomes: list[Outcome] = []
@@ -343,7 +368,9 @@ class Watching:
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
-        if self._inbox.has_batch and self._backend.now() >= self._yield_at:
+        if not self._inbox.has_batch:
+            await self._backend._outlast_shortage(self._backend._resume_hub, deadline, session)
+        elif self._backend.now() >= self._yield_at:
             self._yield_at = await self._backend._yield()
         # _wait returns as soon as it has dequeued a batch, so a cancellation cannot lose one.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
@@ -360,6 +387,7 @@ class Watching:
             CallTimeout: If the deadline expired. The client keeps trying.
             CoordError: If the watch ended.
         """
+        await self._backend._outlast_shortage(self._backend._resume_hub, deadline)
         got = await self._backend._wait(
             lambda: self._inbox.confirmed(len(self._tokens)), self._inbox.listen, until=deadline
         )

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import math
+import sys
 import threading
 import time
 import weakref
@@ -27,6 +29,7 @@ from coord._core.durations import Duration, Timeout, timeout_seconds
 from coord._core.logs import SafeLogger
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Health
+from coord._core.shortage import suppress_shortage
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
 from coord._core.signals import is_terminating
 from coord._core.subtasks import calling_task, ended_itself
@@ -139,6 +142,9 @@ class _Tasks(Generic[T]):
         """
         if self._closed:
             raise ClosedError("the client was closed")
+        if "tenacity" not in sys.modules:  # by the task's first retry, there may be no descriptor left for an import
+            with suppress_shortage(), fork.blocked():
+                importlib.import_module("tenacity")
         for each in list(self._handles):
             if not each.running:
                 self._handles.pop(each, None)

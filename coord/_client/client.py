@@ -51,6 +51,7 @@ from coord._core.model import (
 from coord._core.ops import span
 from coord._core.process_key import PROCESSES
 from coord._core.shared_leases import forget_shared_leases, shared_lease
+from coord._core.shortage import suppress_shortage
 from coord._core.subtasks import async_call_in_subtask
 from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
@@ -139,7 +140,8 @@ class ClientBase:
         """
         health = self._history.monitor.health
         if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
-            self._probe = start_probe(self._core.settings, self._history, self._server_address.revive)
+            with suppress_shortage():
+                self._probe = start_probe(self._core.settings, self._history, self._server_address.revive)
         return health
 
 

@@ -191,6 +191,9 @@ class BlockingBackend(_NetworkBackend):
         self._keeper.join(CLOSE_SECONDS + 1.0)
         self._hub.close()
 
+    def _resume_hub(self) -> None:
+        self._hub.resume()
+
     def end_waits(self) -> None:
         """Fail all waits with `ClosedError`, but keep renewing the leases."""
         self._stop.fire()

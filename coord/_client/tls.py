@@ -65,6 +65,7 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
     if tls.insecure_skip_verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     elif tls.ca is None:
+        Path(os.devnull).read_bytes()  # raises without a free descriptor, where OpenSSL would silently load nothing
         context.load_default_certs()
     else:
         try:

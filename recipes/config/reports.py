@@ -22,6 +22,7 @@ from urllib.parse import unquote
 from coord._core import fork
 from coord._core.backend import Backend, Declared
 from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord._core.shortage import SHORTAGE_PAUSE_SECONDS, suppress_shortage
 from coord.errors import CallTimeout, RequestRefused, UsageError
 from coord.ops import Get
 from coord.recipes._base.keys import ROOT, all_of, own_range
@@ -196,13 +197,17 @@ class KeptKey:
         self._key = key
         self._declared: Declared | None = None
 
-    def put(self, value: bytes) -> None:
+    async def put(self, value: bytes) -> None:
         """Write the value in the background."""
         if self._declared is not None:
             self._declared.update(value)
             return
         with suppress(UsageError):  # the client has opened the configuration twice, and already keeps its schema
-            self._declared = self._backend.declare(self._key, value, ttl=TTL, checked=False)
+            while True:
+                with suppress_shortage():  # the first key starts the keeper's thread
+                    self._declared = self._backend.declare(self._key, value, ttl=TTL, checked=False)
+                    return
+                await self._backend.sleep(until=self._backend.now() + SHORTAGE_PAUSE_SECONDS)
 
     def close(self) -> None:
         """Delete the key in the background, unless another client has taken it over."""
@@ -263,10 +268,10 @@ class Reporter:
             closing(KeptKey(backend, key)) as kept,
         ):
             if not (await presence.next(None))[-1]:
-                kept.put(self._document)
+                await kept.put(self._document)
             while True:
                 await presence.until_missing(self._random.uniform(*DELAY_SECONDS))
-                kept.put(self._document)
+                await kept.put(self._document)
 
     async def report(self, backend: Backend) -> None:
         """Keep the report up to date.
@@ -277,12 +282,12 @@ class Reporter:
         key, following = _reports_of(self._prefix) + secrets.token_hex(8).encode(), self._following
         with if_permitted("the status"), closing(KeptKey(backend, key)) as kept:
             await KeyPresence(backend, key).next(None)  # a user without access needs no lease
-            kept.put(self._encode(reported := following.follower.snapshot))
+            await kept.put(self._encode(reported := following.follower.snapshot))
             while following.active:
                 await backend.sleep(until=backend.now() + SAMPLE_SECONDS)
                 if following.follower.snapshot is not reported:
                     await backend.sleep(until=backend.now() + self._random.uniform(*DELAY_SECONDS))
-                    kept.put(self._encode(reported := following.follower.snapshot))
+                    await kept.put(self._encode(reported := following.follower.snapshot))
 
     def _encode(self, state: ConfigState[Any]) -> bytes:
         rejected, error = 0, ""

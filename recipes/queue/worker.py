@@ -7,7 +7,7 @@ import contextvars
 import threading
 import warnings
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -19,12 +19,14 @@ from coord._core.backend import Backend
 from coord._core.callables import async_call, call
 from coord._core.coroutines import run_blocking
 from coord._core.misuse import Checked
+from coord._core.shortage import SHORTAGE_PAUSE_SECONDS, is_shortage
 from coord._core.signals import BeforeSigterm, exit_on_sigterm, terminating
 from coord._core.waiting import join
 from coord._core.weak import live_keys
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes.queue.attempt import Attempt
-from coord.recipes.queue.dispatch import Dispatcher, Take
+from coord.recipes.queue.dispatch import Dispatcher, Take, logger
+from coord.recipes.queue.job import JobBase
 
 _workers: Final[weakref.WeakKeyDictionary[Background, object]] = weakref.WeakKeyDictionary()
 """The workers of this process, and their event loops."""
@@ -69,8 +71,43 @@ class _WorkerBase(Checked):
         _workers[handle] = loop
         return handle
 
-    def _dispatcher(self, backend: Backend) -> Dispatcher:
-        return Dispatcher(backend, self._queue, self._taker(backend), self._concurrency, self._grace)
+    def _dispatcher(self, backend: Backend, take: Take) -> Dispatcher:
+        return Dispatcher(backend, self._queue, take, self._concurrency, self._grace)
+
+
+@dataclass(eq=False)
+class _Threads:
+    """The threads of a blocking worker, which makes do with fewer while the process cannot start any."""
+
+    _backend: Backend
+    _queue: str
+    _threads: set[threading.Thread]
+    _short: bool = False
+
+    async def provide(self, wanted: int, target: Callable[[], None], *, busy: Callable[[], int]) -> int:
+        """Start threads until `wanted` are idle, and return how many of those there are. Wait for at least one."""
+        while (idle := len(self._threads) - busy()) < wanted:
+            if self._spawn(target):
+                continue
+            if idle > 0:
+                return idle
+            await self._backend.sleep(until=self._backend.now() + SHORTAGE_PAUSE_SECONDS)
+        return wanted
+
+    def _spawn(self, target: Callable[[], None]) -> bool:
+        thread = threading.Thread(target=target, name=f"coord-consume {self._queue}-{len(self._threads)}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if not is_shortage(error):
+                raise
+            if not self._short:
+                logger.warning("the worker of queue %r takes fewer jobs until it can start a thread", self._queue)
+            self._short = True
+            return False
+        self._threads.add(thread)
+        self._short = False
+        return True
 
 
 class Worker(_WorkerBase):
@@ -117,14 +154,13 @@ class Worker(_WorkerBase):
     async def _work(
         self, threads: set[threading.Thread], backend: Backend, *, stop: Callable[[], None], fail_if_stuck: bool
     ) -> None:
-        dispatcher, inbox = self._dispatcher(backend), SimpleQueue[Attempt | None]()
-        serve = partial(self._serve, dispatcher, inbox)
+        pool, inbox = _Threads(backend, self._queue, threads), SimpleQueue[Attempt | None]()
+        take = self._taker(backend)
         errors: list[BaseException] = []
 
-        def start(attempt: Attempt) -> None:
-            if len(dispatcher.handlers) > len(threads) - 1:  # a thread is stuck; the settler does not count
-                self._spawn(threads, serve)
-            inbox.put(attempt)
+        async def take_for_idle_threads(most: int) -> Sequence[JobBase[Any]]:
+            serve = partial(self._serve, dispatcher, inbox)
+            return await take(await pool.provide(most, serve, busy=lambda: len(dispatcher.handlers) + 1))  # the settler
 
         def settle() -> None:
             try:
@@ -133,11 +169,11 @@ class Worker(_WorkerBase):
                 errors.append(error)
                 stop()
 
-        for _ in range(self._concurrency):
-            self._spawn(threads, serve)
-        settler = self._spawn(threads, settle)
+        dispatcher = self._dispatcher(backend, take_for_idle_threads)
+        await pool.provide(1, settle, busy=lambda: 0)
+        (settler,) = threads
         try:
-            await dispatcher.dispatch(start, fail_if_stuck=fail_if_stuck)
+            await dispatcher.dispatch(inbox.put, fail_if_stuck=fail_if_stuck)
         finally:
             for _ in threads:
                 inbox.put(None)
@@ -145,12 +181,6 @@ class Worker(_WorkerBase):
             if errors:
                 await dispatcher.drain(errors[0])
                 raise errors[0]
-
-    def _spawn(self, threads: set[threading.Thread], target: Callable[[], None]) -> threading.Thread:
-        thread = threading.Thread(target=target, name=f"coord-consume {self._queue}-{len(threads)}", daemon=True)
-        threads.add(thread)
-        thread.start()
-        return thread
 
     def _serve(self, dispatcher: Dispatcher, inbox: SimpleQueue[Attempt | None]) -> None:
         while attempt := inbox.get():
@@ -212,7 +242,7 @@ class AsyncWorker(_WorkerBase):
         return self._launch(partial(self._work, fail_if_stuck=fail_if_stuck), asyncio.get_running_loop())
 
     async def _work(self, tasks: set[asyncio.Task[Any]], backend: Backend, *, fail_if_stuck: bool) -> None:
-        dispatcher = self._dispatcher(backend)
+        dispatcher = self._dispatcher(backend, self._taker(backend))
         # The default executor may have fewer threads than the worker has slots, and asyncio needs it to resolve names.
         pool = futures.ThreadPoolExecutor(2 * self._concurrency, f"coord-consume {self._queue}")  # with replacements
 

@@ -81,6 +81,7 @@ class HealthChecker:
 
     The instance starts unhealthy. It becomes healthy after one successful check, and unhealthy after several
     consecutive failures. A check that hangs is not called again until it returns, and counts as one failure per period.
+    A check whose thread cannot be started has failed.
 
     Args:
         check: The check.
@@ -131,7 +132,11 @@ class HealthChecker:
     def _begin(self, run: CheckRun) -> None:
         """Start the check without waiting for it. `_ended` is called with the result."""
         # Use a daemon thread, because an executor's threads would keep the process alive while a check hangs.
-        threading.Thread(target=self._call, args=(run,), name=f"coord-check {self._label}", daemon=True).start()
+        thread = threading.Thread(target=self._call, args=(run,), name=f"coord-check {self._label}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._ended(run, error)
 
     def _call(self, run: CheckRun) -> None:
         try:

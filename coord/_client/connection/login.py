@@ -10,8 +10,9 @@ from typing import Final
 
 from coord._client.settings import Password
 from coord._core.callables import call
+from coord._core.shortage import is_shortage
 from coord._wire import statuses
-from coord.errors import AuthenticationFailed, UsageError
+from coord.errors import AuthenticationFailed, Unavailable, UsageError
 
 TOKEN_IDLE_LIMIT: Final = 240.0
 """Seconds after which an unused token is replaced. etcd expires a simple token 300 s after its last use."""
@@ -52,6 +53,7 @@ class Login:
 
         Raises:
             AuthenticationFailed: If the password cannot be read.
+            Unavailable: If the reason is a lack of file descriptors.
         """
         try:
             if isinstance(self.password, Path):
@@ -62,6 +64,8 @@ class Login:
             raise
         except Exception as error:
             text = f"cannot read the password: {error}"
+            if is_shortage(error):
+                raise Unavailable(text) from error
             raise AuthenticationFailed(text, code=statuses.UNAUTHENTICATED, text=text, user=self.user) from error
         return [present] if self.last_password in (None, present) else [present, str(self.last_password)]
 

@@ -124,7 +124,7 @@ class _Workers:
     def __init__(self, limit: int | None) -> None:
         self._limit = limit
         self._threads: list[threading.Thread] = []
-        self._idle = threading.Semaphore(0)
+        self._unfinished: set[Callable[[], None]] = set()
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def submit(self, work: Callable[[], None]) -> bool:
@@ -132,7 +132,7 @@ class _Workers:
 
         Python 3.12+ cannot start threads during atexit handlers, which is where leases are revoked.
         """
-        if not self._idle.acquire(blocking=False) and (self._limit is None or len(self._threads) < self._limit):
+        if len(self._unfinished) >= len(self._threads) and (self._limit is None or len(self._threads) < self._limit):
             thread = threading.Thread(target=self._run, name="coord-keeper-request", daemon=True)
             try:
                 thread.start()
@@ -141,6 +141,7 @@ class _Workers:
                     return False
             else:
                 self._threads.append(thread)
+        self._unfinished.add(work)
         self._work.put(work)
         return True
 
@@ -153,5 +154,5 @@ class _Workers:
     def _run(self) -> None:
         while (work := self._work.get()) is not None:
             work()
-            self._idle.release()
+            self._unfinished.discard(work)
         self._work.put(None)  # pass the sentinel on to the next thread

@@ -30,6 +30,7 @@ from coord._client.watch_stream.machine import SilentStream, WatchMachine
 from coord._core import clock, fork
 from coord._core.coroutines import run_blocking
 from coord._core.model import ConnectionState
+from coord._core.shortage import suppress_shortage
 from coord._core.waiting import AsyncMailbox
 from coord._wire import methods
 from coord._wire.watch import WatchSpec
@@ -266,6 +267,7 @@ class BlockingHub(_Hub):
         self._waker = Waker()
         self._running = threading.Lock()  # held by the thread while it serves the watches
         self._thread: threading.Thread | None = None
+        self._refused = False  # a shortage has kept the thread from starting
 
     def close(self) -> None:
         """Close all watches and stop the thread. Idempotent."""
@@ -274,11 +276,28 @@ class BlockingHub(_Hub):
         if thread is not None and thread is not threading.current_thread():
             thread.join(_JOIN_SECONDS)
 
+    def resume(self) -> None:
+        """Start the thread if a shortage has prevented that. Readers call this before they wait.
+
+        Raises:
+            OSError, RuntimeError: If the shortage persists.
+        """
+        if self._refused:
+            self._start()
+            self._refused = False  # last, so that other readers keep trying if this one gives up
+
     def _ensure_running(self) -> None:
+        with suppress_shortage():
+            self._start()
+            return
+        self._refused = True
+
+    def _start(self) -> None:
         # A signal handler that opens a watch here starts a second thread. One of the two exits immediately.
         if not self._running.locked():
+            self._waker.fileno()  # in the thread, a lack of descriptors would fail all watches
             thread = threading.Thread(target=self._run, name="coord-watch", daemon=True)
-            thread.start()  # if this fails, the next watch tries again
+            thread.start()
             self._thread = thread
 
     def _run(self) -> None:
