@@ -133,7 +133,8 @@ def rlock(
         ttl: In seconds, as for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: In seconds, as for `lock`.
         on_lost: Called with each guard if ownership is lost.
-        max_hold: In seconds, as for `lock`. Nested acquisitions share one timer, and do not restart it.
+        max_hold: In seconds, as for `lock`. Nested acquisitions share one timer, and do not restart it. An inner
+            acquisition's limit applies to the whole lock, even after its block has ended.
         label: As for `lock`.
 
     Raises:

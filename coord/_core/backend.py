@@ -187,6 +187,11 @@ class Backend(Protocol):
         ...
 
     @property
+    def closed(self) -> bool:
+        """Whether the client is closing or closed."""
+        ...
+
+    @property
     def user(self) -> str:
         """The user with which the client logs in; empty if there is none."""
         ...

@@ -166,12 +166,23 @@ class _Block(Checked):
         return self._manager(function)
 
 
+class CallerClosed(GeneratorExit):
+    """Thrown into a `context_manager` function whose block is left because the generator around it is closed.
+
+    A plain `GeneratorExit` therefore means that the block was garbage-collected without having been left.
+    """
+
+
+def _mark_closing(error: tuple[object, ...]) -> tuple[object, ...]:
+    return (CallerClosed, CallerClosed(), error[2]) if error[0] is GeneratorExit else error
+
+
 class _BlockingBlock(_Block):
     def __enter__(self) -> Any:
         return self._manager.__enter__()
 
     def __exit__(self, *error: object) -> Any:
-        return self._manager.__exit__(*error)
+        return self._manager.__exit__(*_mark_closing(error))
 
 
 class _AsyncBlock(_Block):
@@ -179,7 +190,7 @@ class _AsyncBlock(_Block):
         return await self._manager.__aenter__()
 
     async def __aexit__(self, *error: object) -> Any:
-        return await self._manager.__aexit__(*error)
+        return await self._manager.__aexit__(*_mark_closing(error))
 
 
 def context_manager(function: Callable[P, Iterator[T]]) -> Callable[P, AbstractContextManager[T]]:

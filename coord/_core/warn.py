@@ -14,3 +14,8 @@ def warn_caller(text: str, category: type[Warning]) -> None:
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED:
         frame, level = frame.f_back, level + 1
     warnings.warn(text, category, stacklevel=level)
+
+
+def warn_abandoned(what: str) -> None:
+    """Warn that something ends because its ``with`` block was garbage-collected."""
+    warnings.warn(f"{what} is released, because the block that acquired it was abandoned", RuntimeWarning, stacklevel=2)

@@ -15,13 +15,14 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
 from coord._core import fork
-from coord._core.backend import Declared
+from coord._core.backend import Backend, Declared
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import as_text
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.ownership_log import KeyLabel
+from coord._core.warn import warn_abandoned
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 
@@ -57,6 +58,12 @@ def warn_if_never_opened(owner: object, label: str) -> weakref.finalize[Any, Any
     return weakref.finalize(owner, warnings.warn, f"{label} was never opened; use 'with' or open()", RuntimeWarning, 2)
 
 
+def _abandoned(label: str, reference: weakref.ref[Backend], generation: int) -> None:
+    backend = reference()
+    if backend is not None and not backend.closed and generation == fork.generation():
+        warn_abandoned(label)
+
+
 class EphemeralBase(Checked, Generic[V]):
     """The state of an ephemeral key, shared by the blocking and asyncio classes."""
 
@@ -77,7 +84,7 @@ class EphemeralBase(Checked, Generic[V]):
         self._generation: int | None = None  # the process that opened it
         self._closed = False
         self._scoped = False  # the key is deleted when this object is garbage-collected
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # reentrant for signal handlers and finalizers; see `_change`
         self._declared: Declared | None = None
         self._warning = warn_if_never_opened(self, str(label))
 
@@ -103,7 +110,8 @@ class EphemeralBase(Checked, Generic[V]):
         with self._lock:
             if self._generation is None and not self._closed:
                 self._warning.detach()
-                self._generation, self._scoped = fork.generation(), scoped
+                self._scoped = scoped
+                self._generation = fork.generation()  # last: from now on, a signal handler may store a value
                 self._store(self._value)
 
     async def _wait_stored(self, timeout: Timeout) -> None:
@@ -126,15 +134,24 @@ class EphemeralBase(Checked, Generic[V]):
 
     async def _replace(self, change: Callable[[V], V], timeout: Timeout) -> V:
         """Change the value and wait until it is stored."""
-        with self._lock:
-            self._check_open()
-            value = change(self._value)
-            self._store(value)
+        value = self._change(change)
         await self._wait_stored(timeout)
         return value
 
+    def _change(self, change: Callable[[V], V]) -> V:
+        """Change the value. If a signal handler or a finalizer does so meanwhile, start over from its result."""
+        with self._lock:
+            while True:
+                before = self._value  # before the check, so that a final value is never changed
+                self._check_open()
+                value = change(before)
+                self._store(value)
+                if self._value is before:  # Python runs no handler between this line and the next
+                    self._value = value
+                    return value
+
     def _store(self, value: V) -> None:
-        """Set the value, which is written in the background. The caller holds the lock."""
+        """Write a value in the background. The caller holds the lock."""
         if not self._should_store(value):
             if self._declared is not None:
                 self._declared.drop()
@@ -152,7 +169,8 @@ class EphemeralBase(Checked, Generic[V]):
                 shared=self._shared,
                 label=self._label,
             )
-        self._value = value
+            if self._closed:  # by a signal handler, which found no key to delete
+                self._declared.drop()
 
     def _check_open(self) -> None:
         if self._generation not in (None, fork.generation()):
@@ -161,6 +179,15 @@ class EphemeralBase(Checked, Generic[V]):
             raise ClosedError(f"{self._label} is closed")
         if self._generation is None:
             raise UsageError(f"{self._label} is not open; use 'with' or call open() first")
+
+    def _warn_if_abandoned(self) -> None:
+        """Issue a warning if this object is garbage-collected while it is open."""
+        with self._lock:
+            self._warning.detach()
+            if self._scoped and not self._closed:
+                backend = weakref.ref(self._client._backend)  # its callbacks may refer to this object
+                self._warning = weakref.finalize(self, _abandoned, str(self._label), backend, fork.generation())
+                self._warning.atexit = False
 
     async def _delete(self) -> None:
         with self._lock:
@@ -218,7 +245,9 @@ class AsyncEphemeral(EphemeralBase[V]):
 
     async def __aenter__(self) -> Self:
         # The key is scoped, so it is also deleted if a signal handler raises just before the block starts.
-        return await self._open(scoped=True)
+        await self._open(scoped=True)
+        self._warn_if_abandoned()
+        return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

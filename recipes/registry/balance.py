@@ -7,12 +7,12 @@ import math
 import random
 import threading
 from bisect import bisect
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Sized
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import accumulate
-from typing import Final, Literal, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 from coord._core.backoff import exponential_delay
 from coord.errors import NoInstances, UsageError
@@ -42,14 +42,14 @@ class Balance:
         self._schedule: tuple[Sequence[Instance], list[tuple[float, int]]] = ((), [])
         self._weights: tuple[Sequence[Instance], Sequence[Instance], list[int]] = ((), (), [])
 
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
+    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, Sized]) -> Instance:
         """Return the instance for the next request.
 
         Args:
             instances: A non-empty sequence, sorted by key, with positive weights. The same object is passed until the
                 instances change.
             key: The routing key for "sticky".
-            load: The number of requests in progress, by instance key.
+            load: The requests in progress, by instance key.
 
         Raises:
             UsageError: If the strategy requires a key and none is given.
@@ -60,7 +60,7 @@ class Balance:
             case "random":
                 return self._rng.choice(instances)
             case "least_loaded":
-                loads = [(load.get(each.key, 0) + 1) / each.weight for each in instances]
+                loads = [(len(load.get(each.key, ())) + 1) / each.weight for each in instances]
                 least = min(loads)
                 return self._rng.choice([each for each, own in zip(instances, loads, strict=True) if own == least])
             case "sticky":
@@ -74,20 +74,23 @@ class Balance:
 
         The first turns are random, so that clients that start together spread out.
         """
-        if instances is not self._schedule[0]:
+        scheduled, turns = self._schedule
+        if instances is not scheduled:
             first_turns = ((self._rng.random() * _interval(each), index) for index, each in enumerate(instances))
-            self._schedule = (instances, sorted(first_turns))
-        turns = self._schedule[1]
-        due, index = turns[0]
-        heapq.heapreplace(turns, (due + _interval(instances[index]), index))
+            turns = sorted(first_turns)
+            self._schedule = (instances, turns)
+        due, index = turn = turns[0]
+        if heapq.heapreplace(turns, (due + _interval(instances[index]), index)) is not turn:
+            self._schedule = ((), [])  # a signal handler took this turn, so another instance's has been replaced
         return instances[index]
 
     def _weighted(self, instances: Sequence[Instance]) -> Instance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
-        if instances is not self._weights[0]:
+        weighed, local, cumulative = self._weights
+        if instances is not weighed:
             local = [each for each in instances if each.zone == self._zone] or instances
-            self._weights = (instances, local, list(accumulate(each.weight for each in local)))
-        _, local, cumulative = self._weights
+            cumulative = list(accumulate(each.weight for each in local))
+            self._weights = (instances, local, cumulative)
         return local[bisect(cumulative, self._rng.randrange(cumulative[-1]))]
 
 
@@ -134,7 +137,9 @@ class Ejections:
 
     def failed(self, key: bytes, now: float) -> None:
         """Record a failed request. Failures during an ejection are ignored, since those requests predate it."""
-        self._ejections = {each: known for each, known in self._ejections.items() if now < known.resets_at}
+        for each, ejection in dict(self._ejections).items():
+            if now >= ejection.resets_at:
+                self._ejections.pop(each, None)
         known = self._ejections.get(key)
         if known is not None and now < known.until:
             return
@@ -148,30 +153,41 @@ class Ejections:
 
         At most half of the instances are ejected, so a service is never left without any.
         """
-        known = ((key, self._ejections[key]) for key in self._ejections.keys() & keys)
+        known = ((key, ejection) for key, ejection in dict(self._ejections).items() if key in keys)
         active = sorted(((ejection.until, key) for key, ejection in known if now < ejection.until), reverse=True)
         return {key for _, key in active[: len(keys) // 2]}
 
     def next_end(self, now: float) -> float:
         """Return when the next ejection ends, or infinity if there is none."""
-        return min((each.until for each in self._ejections.values() if now < each.until), default=float("inf"))
+        return min((each.until for each in list(self._ejections.values()) if now < each.until), default=float("inf"))
+
+
+class _Candidates(NamedTuple):
+    """What a picker has derived from `snapshot`, `retained` and its number of `failures`."""
+
+    snapshot: RangeSnapshot[Instance] | None = None
+    retained: Mapping[bytes, Instance] = NONE_RETAINED
+    failures: int = 0
+    usable: Sequence[tuple[bytes, Instance]] = ()  # sorted by key
+    instances: Sequence[Instance] = ()  # `usable` without ejected instances
+    until: float = math.inf  # when the next ejection ends
 
 
 class Picker:
-    """Picks instances for a view, tracking ejections and active requests. Thread-safe."""
+    """Picks instances for a view, tracking ejections and active requests. Thread-safe.
+
+    A signal handler or a finalizer may call any method in the middle of another, so the state of the picker, its
+    strategy and its ejections is valid after every step.
+    """
 
     def __init__(self, service: str, balance: Balance) -> None:
         self._service = service
         self._balance = balance
         self._ejections = Ejections()
-        self._lock = threading.Lock()
-        self._load: Counter[bytes] = Counter()  # calls in progress, by key
-        # `_usable` is derived from these two:
-        self._snapshot: RangeSnapshot[Instance] | None = None
-        self._retained: Mapping[bytes, Instance] = NONE_RETAINED
-        self._usable: Sequence[tuple[bytes, Instance]] = ()  # sorted by key
-        self._candidates: Sequence[Instance] = ()  # `_usable` without ejected instances
-        self._candidates_until = float("inf")  # when the next ejection ends
+        self._lock = threading.RLock()
+        self._load: dict[bytes, list[None]] = {}  # an item for each call in progress: unlike `+=`, `append` is atomic
+        self._failures = 0
+        self._candidates = _Candidates()
 
     def pick(
         self,
@@ -188,41 +204,44 @@ class Picker:
             NoInstances: If no instance is available.
             UsageError: If the strategy requires a key and none is given.
         """
+        snapshot._copy()  # first: this takes the mirror's lock, whose holder may be waiting for ours in a finalizer
         with self._lock:
             candidates = self._current_candidates(snapshot, retained, now)
             if not candidates:
                 raise NoInstances(f"no instance of {self._service!r} is available", service=self._service)
             chosen = self._balance.choose(candidates, key, self._load)
             if counted:
-                self._load[chosen.key] += 1
+                self._load.setdefault(chosen.key, []).append(None)
             return chosen
 
     def done(self, instance: Instance) -> None:
-        """Mark a counted request as finished."""
-        with self._lock:
-            self._load[instance.key] -= 1
-            if not self._load[instance.key]:
-                del self._load[instance.key]
+        """Mark a counted request as finished. This takes no lock, because garbage collection calls it."""
+        with suppress(LookupError):  # a signal handler has pruned the entry while the request was being counted
+            self._load[instance.key].pop()
 
     def failed(self, instance: Instance, now: float) -> None:
         """Record a failed call."""
         with self._lock:
             self._ejections.failed(instance.key, now)
-            self._candidates_until = now
+            self._failures += 1
 
     def _current_candidates(
         self, snapshot: RangeSnapshot[Instance], retained: Mapping[bytes, Instance], now: float
     ) -> Sequence[Instance]:
-        changed = snapshot is not self._snapshot or retained is not self._retained
-        if not changed and now < self._candidates_until:
-            return self._candidates
+        known, failures = self._candidates, self._failures
+        changed = snapshot is not known.snapshot or retained is not known.retained
+        if not changed and failures == known.failures and now < known.until:
+            return known.instances
+        usable = known.usable
         if changed:
             registered = snapshot._copy()
             reused = {each.address for each in registered.values()}
             instances = {key: each for key, each in retained.items() if each.address not in reused} | registered
-            self._usable = [(key, each) for key, each in sorted(instances.items()) if each.available]
-            self._snapshot, self._retained = snapshot, retained
-        ejected: Collection[bytes] = self._ejections.ejected({key for key, _ in self._usable}, now)
-        self._candidates = [each for key, each in self._usable if key not in ejected]
-        self._candidates_until = self._ejections.next_end(now)
-        return self._candidates
+            usable = [(key, each) for key, each in sorted(instances.items()) if each.available]
+            for key in list(self._load):
+                if key not in instances and not self._load.get(key):
+                    self._load.pop(key, None)
+        ejected = self._ejections.ejected({key for key, _ in usable}, now)
+        candidates = [each for key, each in usable if key not in ejected]
+        self._candidates = _Candidates(snapshot, retained, failures, usable, candidates, self._ejections.next_end(now))
+        return candidates

@@ -183,15 +183,12 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         return value.layout == "coord" or value.state == UP
 
     def _set_healthy(self, healthy: bool) -> None:
-        with self._lock:
-            if self._closed:
-                return
-            try:
-                self._store(replace(self._value, state=UP if healthy else UNHEALTHY))
-            except ClosedError:
-                return  # the client was closed, which ends the registration too
-            except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
-                logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
+        try:
+            self._change(lambda known: replace(known, state=UP if healthy else UNHEALTHY))
+        except ClosedError:
+            return  # the registration has ended, possibly with its client
+        except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
+            logger.error("%r at %s could not be registered again: %s", self._value.service, self._value.id, error)
 
 
 class RegisterOptions(TypedDict, total=False):

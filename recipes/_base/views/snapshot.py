@@ -61,8 +61,11 @@ class RangeSnapshot(Mapping[bytes, V]):
     def __len__(self) -> int:
         return len(self._copy())
 
-    def _remember(self, key: bytes, before: V | None, after: V | None) -> None:
-        if self._old.setdefault(key, before) is None and after is None:
+    def _remember(self, key: bytes, before: V | None) -> None:
+        self._old.setdefault(key, before)
+
+    def _deleted(self, key: bytes) -> None:
+        if self._old[key] is None:
             del self._old[key]  # otherwise short-lived keys would accumulate
 
     def _copy(self) -> dict[bytes, V]:
@@ -79,7 +82,7 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
     def __init__(self, backend: Backend, start: bytes, end: bytes, label: str) -> None:
         super().__init__(backend, start, end, label)
         self.revision = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # reentrant, because a signal handler or a finalizer may read the mirror
         self._values: dict[bytes, V] = {}
         self._warn_once = cache(logger.warning)
         self._snapshot: RangeSnapshot[V] | None = None
@@ -104,10 +107,12 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
     def snapshot(self) -> RangeSnapshot[V]:
         """The latest state."""
         with self._lock:
-            if self._snapshot is None:
-                self._snapshot = RangeSnapshot(self)
-                self._snapshots.add(self._snapshot)
-            return self._snapshot
+            snapshot = self._snapshot
+            if snapshot is None:
+                snapshot = RangeSnapshot(self)
+                self._snapshots.add(snapshot)
+                self._snapshot = snapshot  # last: after an interrupt, an unlisted snapshot would not stay immutable
+            return snapshot
 
     def diff(self, before: RangeSnapshot[V] | None, after: RangeSnapshot[V]) -> list[C]:
         """Return the changes between two snapshots of this mirror. Without `before`, every entry is new."""
@@ -138,7 +143,7 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
 
     def _update(self, stored: Mapping[bytes, V | None], revision: int) -> list[C]:
         with self._lock:
-            self._snapshot = None  # first, so that an unused snapshot is freed rather than updated
+            _ = self.snapshot  # a signal handler or a finalizer that interrupts the update gets this one
             snapshots = list(self._snapshots)
             changed = []
             for key, value in stored.items():
@@ -146,13 +151,16 @@ class SnapshotMirror(DiffMirror[C], Generic[V, C]):
                 after = value if value is not None and self._is_visible(value) else None
                 if before == after:
                     continue
+                for snapshot in snapshots:  # first, so that they are valid after every step
+                    snapshot._remember(key, before)
                 if after is None:
                     del self._values[key]
+                    for snapshot in snapshots:
+                        snapshot._deleted(key)
                 else:
                     self._values[key] = after
-                for snapshot in snapshots:
-                    snapshot._remember(key, before, after)
                 changed.append((before, after))
             self.revision = revision
+            self._snapshot = None  # last, because the next snapshot copies the revision
             self._on_update(changed, stored)
         return self._changes(changed, revision)

@@ -57,7 +57,9 @@ class Ephemeral(EphemeralBase[V]):
 
     def __enter__(self) -> Self:
         # The key is scoped, so it is also deleted if a signal handler raises just before the block starts.
-        return self._open(scoped=True)
+        self._open(scoped=True)
+        self._warn_if_abandoned()
+        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()

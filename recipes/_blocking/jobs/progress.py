@@ -70,9 +70,7 @@ class Reporter(EphemeralBase[ProgressPart]):
             UsageError: If a number or the message is invalid.
             ClosedError: If the part has ended or the client was closed.
         """
-        with self._lock:
-            self._check_open()
-            self._store(update_part(self._value, done, message, total))
+        self._change(lambda part: update_part(part, done, message, total))
 
     def finish(self, *, timeout: Timeout = DEFAULT) -> None:
         """Mark the part as FINISHED. Has no effect if it has already ended.

@@ -86,7 +86,7 @@ def test_least_loaded_shares_among_equal_instances() -> None:
 def test_least_loaded_is_optimal(heavy: list[int], data: Any) -> None:
     among = made(*heavy)
     load = {each.key: data.draw(st.integers(0, 9)) for each in among}
-    chosen = balance("least_loaded").choose(among, None, load)
+    chosen = balance("least_loaded").choose(among, None, {key: range(calls) for key, calls in load.items()})
     assert all((load[chosen.key] + 1) / chosen.weight <= (load[each.key] + 1) / each.weight for each in among)
 
 

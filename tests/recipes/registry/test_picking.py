@@ -128,7 +128,7 @@ def test_calls_in_progress_are_counted(sandbox: Sandbox, client: Moved) -> None:
             with view.picked() as third:
                 assert set(picks(view)) == {"a", "b"} - {third.id}
         assert set(picks(view)) == {"a", "b"}, "both instances are idle again"
-        assert not view._picker._load
+        assert not any(view._picker._load.values())
 
 
 def test_a_failed_instance_is_ejected_by_this_view_only(sandbox: Sandbox, client: Moved) -> None:
@@ -221,10 +221,10 @@ def test_with_asyncio() -> None:
             assert reported == ["a", "b", "c"]
             async with view.picked() as one:
                 assert one.zone == "z"
-                assert view._picker._load == {one.key: 1}
+                assert len(view._picker._load[one.key]) == 1
                 one.failed()
                 assert {(await view.pick()).id for _ in range(20)} == {"b", "c"} - {one.id}
-            assert not view._picker._load
+            assert not any(view._picker._load.values())
             leave(sandbox, "a")
             leave(sandbox, "b")
             leave(sandbox, "c")
