@@ -68,8 +68,9 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
         Path(os.devnull).read_bytes()  # raises without a free descriptor, where OpenSSL would silently load nothing
         context.load_default_certs()
     else:
+        authorities = read_file(tls.ca).decode("ascii", "ignore")  # comments may be UTF-8
         try:
-            context.load_verify_locations(cadata=read_file(tls.ca).decode("ascii", "ignore"))  # comments may be UTF-8
+            context.load_verify_locations(cadata=authorities)
         except (ssl.SSLError, ValueError) as error:
             raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
     if tls.cert is not None and tls.key is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import statistics
 from collections import Counter
 from dataclasses import dataclass
 from operator import methodcaller
@@ -11,6 +12,8 @@ import pytest
 
 import coord
 from coord._client.network_backend import BlockingBackend
+from coord._client.watch_stream.inbox import Inbox
+from coord._core import clock
 from coord.server.state import ranges
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE
@@ -44,6 +47,41 @@ def test_a_view_applies_every_revision_of_a_burst_and_lets_other_tasks_run(monke
 
     asyncio.run(main())
     assert max(Counter(applied.values()).values()) == 1
+
+
+@pytest.mark.parametrize(("views", "others", "expected"), [(1, 100, 50), (5, 100, 50), (1, 20, 20), (5, 0, 10)])
+def test_views_share_as_much_time_as_other_tasks_take(monkeypatch, views: int, others: int, expected: int) -> None:
+    """On a virtual clock, a revision takes a millisecond, and the other tasks `others` for each iteration."""
+    began, elapsed, bursts = clock.now(), 0, []
+
+    @dataclass(frozen=True)
+    class Settings:
+        level: int = 0
+
+        def __post_init__(self) -> None:
+            nonlocal elapsed
+            elapsed += 1
+
+    async def main() -> None:
+        nonlocal elapsed
+        async with asyncio.timeout(PATIENCE), coord.aio.connect("memory://") as client:
+            monkeypatch.setattr(client._backend, "now", lambda: began + PATIENCE + elapsed / 999)
+            configs = [await client.config("app/", Settings, report=False).open() for _ in range(views)]
+            with monkeypatch.context() as held_back:
+                held_back.setattr(Inbox, "take", lambda _: None)
+                for level in range(200):
+                    await client.put("app/level", str(level))
+                elapsed += 60_000
+                assert configs[0].age >= 60
+            await client.put("app/level", "200")
+            while any(each.current.level < 200 for each in configs):
+                before = elapsed = elapsed + others
+                await asyncio.sleep(0)
+                bursts.append(elapsed - before)
+            assert configs[0].age < 60
+
+    asyncio.run(main())
+    assert statistics.median(filter(None, bursts)) == pytest.approx(expected, rel=0.1)
 
 
 @pytest.mark.parametrize("state", ["ready", "dead", "finished"])

@@ -22,6 +22,7 @@ from coord._client.network_backend import BlockingBackend
 from coord._client.settings import Settings
 from coord._core import clock
 from coord._core.coroutines import run_blocking
+from coord._core.log_queue import log_queue
 from coord._wire import methods
 from coord.errors import CallTimeout, ClosedError, CoordError, LocalServerError, RequestError, Unavailable
 
@@ -61,7 +62,7 @@ def _root_cause(error: BaseException) -> BaseException:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_holder_and_a_waiter_learn_why_the_keeper_failed() -> None:
+def test_a_holder_and_a_waiter_learn_why_the_keeper_failed(caplog: pytest.LogCaptureFixture) -> None:
     with coord.connect("memory://") as client, ThreadPoolExecutor(1) as pool:
         held = client.lock("stock").acquire()
         waiter = pool.submit(client.lock("stock", timeout=60).acquire)
@@ -72,6 +73,13 @@ def test_a_holder_and_a_waiter_learn_why_the_keeper_failed() -> None:
                 call()
             assert not isinstance(caught.value, ClosedError)
             assert isinstance(_root_cause(caught.value), ZeroDivisionError)
+        assert client._backend._keeper.join(20)
+        client.get("a response does not restore the health")
+        assert (held.cause, client.health.ok) == ("failed", False)
+        assert "ZeroDivisionError" in str(client.health.error)
+    log_queue.flush(20)
+    assert "ZeroDivisionError" in caplog.text
+    assert "unreachable" not in caplog.text
 
 
 @pytest.mark.parametrize("thread", ["coord-keeper-request", "coord-names"])

@@ -74,3 +74,42 @@ def test_shutdown_waits_for_the_run_in_progress(coord_server, coord_client, endi
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert (done.returncode, done.stdout) == (0, "HELD\n"), done.stderr
     assert coord_client.lease.list() == ()
+
+
+WAITING_JOB = """
+import sys, threading, time, coord
+client, started = coord.connect(sys.argv[1]), threading.Event()
+
+def handle(job):
+    with client.watch("key") as watch:
+        started.set()
+        job_is_awaited.wait()
+        client.put("key", "seen")
+        print(next(iter(watch)).item.text)
+
+job_is_awaited = threading.Event()
+client.queue("mail").put("x")
+client.queue("mail").consume(handle, grace=10).start()._stop.listen(job_is_awaited.set)
+started.wait()
+"""
+
+TERMINATED_VIEW = """
+import asyncio, signal, sys, coord
+
+async def main():
+    async with coord.aio.connect(sys.argv[1]) as client, client.config("app/"), client.discover("orders"):
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(60)
+
+coord.exit_on_sigterm()
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    ("program", "code", "output"), [(WAITING_JOB, 0, "seen\n"), (TERMINATED_VIEW, 143, "")], ids=["watch", "sigterm"]
+)
+def test_a_process_ends_in_order_and_without_warnings(coord_server, program, code, output):
+    command = [sys.executable, "-c", program, coord_server.url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (code, output, "")

@@ -159,10 +159,14 @@ def test_validity_can_be_asked_for() -> None:
     held = Lock(sandbox.client(), "stock").acquire()
     left = held.require(2)
     assert left == pytest.approx(held.remaining())
+    with pytest.raises(LockLost) as caught:
+        held.require(60)
+    assert caught.value.cause == "insufficient"
     sandbox.clock.advance(8)
     with pytest.raises(LockLost) as caught:
         held.require(timedelta(seconds=2))
     assert caught.value.remaining == pytest.approx(1.5)
+    assert caught.value.cause == "unreachable"
     held.require(1)
 
 

@@ -1,0 +1,154 @@
+"""Holders are told of a loss before anything slow happens, once, and even without the keeper."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+
+import coord
+from coord.recipes._base.ownership.guard import GuardBase
+from coord.recipes._base.ownership.hold import Hold
+from tests.client.interrupts import everywhere
+from tests.support.any_client import KINDS, any_client
+from tests.support.direct_backend import Sandbox
+from tests.support.waiting import PATIENCE, in_thread, until
+
+
+def lose_all(client: Any) -> None:
+    client._backend._keeper._call_in_thread(partial(client._backend.keeper.lose_all, "unreachable"))
+
+
+@contextmanager
+def stalled_keeper(client: Any) -> Iterator[None]:
+    resume = threading.Event()
+    client._backend._keeper._call_in_thread(resume.wait)
+    try:
+        yield
+    finally:
+        resume.set()
+
+
+def record(monkeypatch: pytest.MonkeyPatch, steps: list[str], owner: object, name: str) -> None:
+    """Add `name` to `steps` whenever the keeper calls this function."""
+    plain = getattr(owner, name)
+    keepers = {each.ident for each in threading.enumerate() if each.name == "coord-keeper"}
+
+    def recording(*args: object, **kwargs: object) -> object:
+        if threading.get_ident() in keepers and getattr(args[0], "name", "") != "coord-keeper-request":
+            steps.append(name)
+        return plain(*args, **kwargs)
+
+    monkeypatch.setattr(owner, name, recording)
+
+
+def test_all_holders_are_told_before_a_thread_starts_and_callbacks_run_side_by_side(monkeypatch) -> None:
+    together, steps = threading.Barrier(7, timeout=PATIENCE), list[str]()
+    with coord.connect("memory://") as client:
+        for number in range(6):
+            client.lock(f"x{number}", ttl=60 + number % 2, on_lost=lambda _: together.wait()).acquire()
+        for owner, name in (GuardBase, "_interrupt"), (threading.Thread, "start"), (_thread, "start_new_thread"):
+            record(monkeypatch, steps, owner, name)
+        lose_all(client)
+        assert client.lock("the keeper is free", ttl=70).acquire(timeout=PATIENCE)
+        together.wait()
+        assert steps == ["_interrupt"] * 6 + ["start"] + ["start_new_thread"] * 6
+
+
+def test_an_event_loop_is_woken_once_for_all_its_blocks(monkeypatch) -> None:
+    steps = list[str]()
+
+    async def hold(client: coord.aio.Client, name: str, entered: asyncio.Barrier) -> None:
+        with pytest.raises(coord.LockLost):  # noqa: PT012  # the loss ends the block
+            async with client.lock(name, ttl=60):
+                await entered.wait()
+                await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with asyncio.timeout(PATIENCE), coord.aio.connect("memory://") as client:
+            entered = asyncio.Barrier(7)
+            blocks = asyncio.gather(*(hold(client, f"x{number}", entered) for number in range(6)))
+            await entered.wait()
+            record(monkeypatch, steps, asyncio.get_running_loop(), "call_soon_threadsafe")
+            record(monkeypatch, steps, threading.Thread, "start")
+            lose_all(client)
+            await blocks
+
+    asyncio.run(main())
+    assert steps[:2] == ["call_soon_threadsafe", "start"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_waiter_notices_its_deadline_without_the_keeper(kind: str) -> None:
+    told = threading.Event()
+    with any_client(kind, "memory://") as f:
+        held = f.do(f.client.lock("x", ttl=600, max_hold=600, on_lost=lambda _: told.set()).acquire())
+        shortened = in_thread(lambda: until(lambda: held._waiters, "the wait begins") and held.extend(0.05))
+        with stalled_keeper(f.client):
+            waited = in_thread(lambda: f.do(held.lost.wait(2 * PATIENCE)))
+            assert waited()
+            assert not f.do(held.release())
+            assert told.wait(PATIENCE)
+        shortened()
+
+
+def test_a_waiter_keeps_waiting_while_its_deadline_moves() -> None:
+    held = coord.Lock(Sandbox().client(), "x", max_hold=0.001).acquire()  # the sandbox's clock stands still
+    assert not held.ended.wait(0.05)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_loss_is_logged_before_on_lost_can_end_the_process(kind: str, monkeypatch) -> None:
+    steps, called = list[str](), threading.Event()
+
+    def write_slowly(_: logging.LogRecord) -> None:
+        called.wait(0.2)
+        steps.append("logged")
+
+    def on_lost(_: object) -> None:
+        steps.append("on_lost")
+        called.set()
+
+    monkeypatch.setattr("coord.recipes._base.ownership.guard.LOG_SECONDS", PATIENCE)
+    monkeypatch.setattr(logging.getLogger("coord.ownership"), "handle", write_slowly)
+    with any_client(kind, "memory://") as f:
+        held = f.do(f.client.lock("x", on_lost=on_lost).acquire())
+        lose_all(f.client)
+        until(lambda: f.do(f.client.get(held.key)) is None and called.is_set(), "on_lost is called")
+    assert steps == ["logged", "on_lost"]
+
+
+def test_a_blocked_log_does_not_hold_back_on_lost(monkeypatch) -> None:
+    client, called = Sandbox().client(), threading.Event()
+    monkeypatch.setattr(logging.getLogger("coord.ownership"), "handle", lambda _: called.wait(2 * PATIENCE))
+    coord.Lock(client, "x", on_lost=lambda _: called.set()).acquire()
+    client.lose()
+    assert called.wait(PATIENCE)
+
+
+def test_two_callers_that_notice_a_loss_report_it_once(monkeypatch) -> None:
+    for interrupt in everywhere(GuardBase):
+        held, calls = coord.Lock(Sandbox().client(), "x").acquire(), list[None]()
+        monkeypatch.setattr(held, "_handle_loss", partial(calls.append, None))
+        interrupt.during(held._hold.mark_lost, held._hold.mark_lost)
+        assert len(calls) == 1
+
+
+@pytest.mark.parametrize(("first", "second"), [(1, 60), (60, 1)])
+def test_the_guard_and_the_keeper_agree_after_two_concurrent_extensions(first: int, second: int) -> None:
+    for interrupt in everywhere(Hold):
+        sandbox = Sandbox()
+        client = sandbox.client()
+        held = coord.Lock(client, "x", max_hold=30).acquire()
+        interrupt.during(partial(held.extend, first), partial(held.extend, second))
+        promised = held.remaining() > 2
+        sandbox.clock.advance(2)
+        client.keep()
+        assert bool(sandbox.server.keys(b"x/")) == promised

@@ -1,0 +1,139 @@
+"""A signal handler or a finalizer uses a recipe while its own thread is inside it, and blocks are abandoned."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+import coord
+from coord._client.leases.declarations import Declaration
+from coord.errors import ClosedError, UsageError
+from coord.recipes._base.views import snapshot
+from coord.recipes._blocking.locks import rlock
+from coord.recipes.registry import balance
+from coord.recipes.registry.discover import InstanceMirror
+from coord.recipes.registry.panic_mode import NONE_RETAINED
+from tests.client.interrupts import everywhere
+from tests.recipes.base.test_snapshot import event, item
+from tests.support.direct_backend import Sandbox
+from tests.support.waiting import PATIENCE, in_thread, until
+
+
+@pytest.fixture
+def client() -> Iterator[coord.Client]:
+    with coord.connect("memory://") as made:
+        yield made
+
+
+def test_an_interrupted_report_does_not_undo_a_failure(client: coord.Client) -> None:
+    for number, interrupt in enumerate(everywhere(Declaration)):
+        job = client.progress(f"job{number}", total=9)
+        with job as part, suppress(ClosedError):
+            interrupt.during(partial(part.report, 1), partial(part.fail, "terminated"))
+        expected = "terminated" if interrupt.happened else ""
+        assert [each.error for each in (part.part, *job.status().parts)] == [expected] * 2
+        assert client.get(part.part.key) is None
+
+
+def test_an_interrupted_update_keeps_both_changes(client: coord.Client, monkeypatch) -> None:
+    def interrupted(declaration: Declaration, value: bytes) -> None:
+        monkeypatch.undo()
+        registration.update(zone="b")
+        declaration.update(value)
+
+    with client.register("orders", "127.0.0.1:1") as registration:
+        monkeypatch.setattr(Declaration, "update", interrupted)
+        in_thread(lambda: registration.update(weight=7))()
+        assert [(each.weight, each.zone) for each in client.instances("orders")] == [(7, "b")]
+
+
+def mirror_of(names: str) -> InstanceMirror:
+    mirror = InstanceMirror(Sandbox().client(), "s")
+    mirror.replace([item(name, 0, 1) for name in names], 1)
+    return mirror
+
+
+def test_a_reader_that_interrupts_an_update_sees_a_whole_revision() -> None:
+    states = {1: ["a:0", "b:0"], 2: ["b:1", "c:1"]}
+
+    def read(mirror: InstanceMirror) -> None:
+        assert [each.address for each in mirror.snapshot.values()] == states[mirror.snapshot.revision]
+
+    for interrupt in everywhere(snapshot):
+        mirror = mirror_of("ab")
+        events = [event("a", None, 2), event("b", 1, 2), event("c", 1, 2)]
+        interrupt.during(partial(mirror.apply, events, 2), partial(read, mirror))
+        assert mirror.snapshot.revision == 2
+        read(mirror)
+
+
+def test_an_interrupted_pick_loses_no_instance_and_no_count() -> None:
+    instances = mirror_of("abc").snapshot
+
+    def request(picker: balance.Picker) -> str:
+        picker.done(chosen := picker.pick(instances, NONE_RETAINED, None, 0, counted=True))
+        return chosen.id
+
+    for interrupt in everywhere(balance):
+        picker = balance.Picker("s", balance.Balance("round_robin", None, random.Random(1)))
+        interrupt.during(partial(request, picker), partial(request, picker))
+        assert {request(picker) for _ in range(3)} == set("abc")
+        assert not any(picker._load.values())
+
+
+@pytest.mark.parametrize("held", [True, False], ids=["held", "free"])
+def test_a_handler_enters_a_reentrant_lock_or_is_refused(held: bool) -> None:
+    sandbox = Sandbox()
+    lock = coord.RLock(sandbox.client(), "x", owner="me")
+
+    def enter() -> None:
+        with suppress(*[] if held else [UsageError]), lock:
+            assert len(sandbox.server.keys(b"x/")) == 1
+
+    with lock if held else ExitStack():
+        for interrupt in everywhere(rlock.RLock):
+            interrupt.during(enter, enter)
+    assert not sandbox.server.keys(b"x/")
+
+
+BLOCKS = {
+    "leadership": lambda client: client.election("x").lead(),
+    "registration": lambda client: client.register("x", "127.0.0.1:1"),
+}
+
+
+@pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+def test_an_abandoned_block_ends_with_a_warning(client: coord.Client, block: Any) -> None:
+    async def abandon() -> None:
+        async with coord.aio.connect("memory://") as other:
+            await AsyncExitStack().enter_async_context(block(other))
+            while await other.election("x").leader() or await other.instances("x"):
+                gc.collect()
+
+    with pytest.warns(RuntimeWarning, match="'x' is released, because"):
+        ExitStack().enter_context(block(client))
+    until(lambda: not client.election("x").leader() and not client.instances("x"), "it has ended")
+    with pytest.warns(RuntimeWarning, match="'x' is released, because"):
+        asyncio.run(asyncio.wait_for(abandon(), PATIENCE))
+
+
+@pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+def test_a_block_that_ends_with_its_generator_or_client_is_silent(client: coord.Client, block: Any, recwarn) -> None:
+    def generate() -> Iterator[None]:
+        with block(client):
+            yield
+
+    next(generate())
+    stack = ExitStack()
+    stack.enter_context(block(client))
+    client.close()
+    del stack
+    gc.collect()
+    assert not recwarn.list
