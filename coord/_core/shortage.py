@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 SHORTAGE_PAUSE_SECONDS: Final = 0.1
@@ -19,11 +17,11 @@ def is_shortage(error: BaseException | None) -> bool:
     return isinstance(error, RuntimeError) and error.args == ("can't start new thread",)
 
 
-@contextmanager
-def suppress_shortage() -> Iterator[None]:
-    """Leave the block quietly if it lacks a thread or a descriptor. The caller tries again, or can do without."""
-    try:
-        yield
-    except (OSError, RuntimeError) as error:
-        if not is_shortage(error):
-            raise
+class suppress_shortage:  # noqa: N801  # named like `contextlib.suppress`
+    """Leaves its block quietly if that lacks a thread or a descriptor. The caller tries again, or can do without."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        return is_shortage(error)

@@ -66,18 +66,20 @@ def test_views_share_as_much_time_as_other_tasks_take(monkeypatch, views: int, o
         nonlocal elapsed
         async with asyncio.timeout(PATIENCE), coord.aio.connect("memory://") as client:
             monkeypatch.setattr(client._backend, "now", lambda: began + PATIENCE + elapsed / 999)
+            held_back, take = True, Inbox.take
+            monkeypatch.setattr(Inbox, "take", lambda inbox: None if held_back else take(inbox))
             configs = [await client.config("app/", Settings, report=False).open() for _ in range(views)]
-            with monkeypatch.context() as held_back:
-                held_back.setattr(Inbox, "take", lambda _: None)
-                for level in range(200):
-                    await client.put("app/level", str(level))
-                elapsed += 60_000
-                assert configs[0].age >= 60
+            for level in range(200):
+                await client.put("app/level", str(level))
+            elapsed += 60_000
+            assert configs[0].age >= 60
+            held_back = False
             await client.put("app/level", "200")
             while any(each.current.level < 200 for each in configs):
                 before = elapsed = elapsed + others
                 await asyncio.sleep(0)
                 bursts.append(elapsed - before)
+            await client.get("lets the view find its inbox empty")
             assert configs[0].age < 60
 
     asyncio.run(main())

@@ -77,7 +77,7 @@ def test_shutdown_waits_for_the_run_in_progress(coord_server, coord_client, endi
 
 
 WAITING_JOB = """
-import sys, threading, time, coord
+import sys, threading, coord
 client, started = coord.connect(sys.argv[1]), threading.Event()
 
 def handle(job):
@@ -85,7 +85,7 @@ def handle(job):
         started.set()
         job_is_awaited.wait()
         client.put("key", "seen")
-        print(next(iter(watch)).item.text)
+        print(next(iter(watch)).events[0].item.text)
 
 job_is_awaited = threading.Event()
 client.queue("mail").put("x")

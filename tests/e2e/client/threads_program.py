@@ -198,7 +198,8 @@ def main(url: str, seed: int, seconds: float) -> None:
     faulthandler.enable()
     faulthandler.dump_traceback_later(seconds + 4 * PATIENCE, exit=True)
     logging.getLogger().addHandler(Errors(logging.ERROR))
-    threading.excepthook = sys.unraisablehook = lambda failure: report(failure.exc_value)
+    threading.excepthook = lambda failure: report(failure.exc_value)
+    sys.unraisablehook = lambda failure: report(failure.exc_value)
     clients = [
         start(run, use_client(url, f"{seed} {size}", size)) for run, size in ((run_blocking, 10), (asyncio.run, 4))
     ]

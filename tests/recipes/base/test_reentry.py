@@ -14,7 +14,7 @@ import pytest
 
 import coord
 from coord._client.leases.declarations import Declaration
-from coord.errors import ClosedError, UsageError
+from coord.errors import ClosedError, LockTimeout
 from coord.recipes._base.views import snapshot
 from coord.recipes._blocking.locks import rlock
 from coord.recipes.registry import balance
@@ -91,10 +91,10 @@ def test_an_interrupted_pick_loses_no_instance_and_no_count() -> None:
 @pytest.mark.parametrize("held", [True, False], ids=["held", "free"])
 def test_a_handler_enters_a_reentrant_lock_or_is_refused(held: bool) -> None:
     sandbox = Sandbox()
-    lock = coord.RLock(sandbox.client(), "x", owner="me")
+    lock = rlock.RLock(sandbox.client(), "x", owner="me")
 
     def enter() -> None:
-        with suppress(*[] if held else [UsageError]), lock:
+        with suppress(*[] if held else [LockTimeout]), lock:
             assert len(sandbox.server.keys(b"x/")) == 1
 
     with lock if held else ExitStack():
