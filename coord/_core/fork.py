@@ -23,7 +23,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
-from coord._core.weak import live_keys
 from coord._system import processes
 
 if TYPE_CHECKING:
@@ -47,8 +46,8 @@ class Inherited(Protocol):
         """Reset the object in the child. Must not open descriptors or acquire locks."""
 
 
-_objects: Final[weakref.WeakKeyDictionary[Inherited, None]] = weakref.WeakKeyDictionary()
-_sockets: Final[weakref.WeakKeyDictionary[socket.socket, None]] = weakref.WeakKeyDictionary()
+_objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
+_sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _callbacks: Final[list[Callable[[], object]]] = []
 _blocking_threads: Final[set[int]] = set()
 _resetting_late = False
@@ -68,12 +67,12 @@ def generation() -> int:
 
 def reset_in_child(inherited: Inherited) -> None:
     """Call the object's `after_fork` in every forked child, for as long as the object exists."""
-    _objects[inherited] = None
+    _objects.add(inherited)
 
 
 def close_in_child(inherited: socket.socket) -> None:
     """Close the socket in every forked child, without affecting the parent's connection."""
-    _sockets[inherited] = None
+    _sockets.add(inherited)
 
 
 def call_in_child(callback: Callable[[], object]) -> None:
@@ -127,11 +126,11 @@ def _after_fork_in_child() -> None:
     reset_lock = threading.RLock()
     _forking_thread = 0
     _blocking_threads.clear()
-    for each in live_keys(_sockets):
+    for each in list(_sockets):
         if each.fileno() >= 0:
             with suppress(OSError):  # before a late reset, a daemon may have closed it
                 os.close(each.detach())  # gevent may defer `close` until its loop runs
-    for inherited in live_keys(_objects):
+    for inherited in list(_objects):
         inherited.after_fork()
     for callback in _callbacks:
         callback()
