@@ -23,6 +23,7 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
+from coord._core.ownership_log import KeyLabel
 from coord.recipes._base.views.members import ChangeKind
 from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind, MonitorMirror
 from coord.recipes.membership.party import (
@@ -137,7 +138,7 @@ class MembershipScenario(KeptScenario):
         backend, shape = client.backend, self.shape
         for cycle in range(shape.cycles):
             member = new_member(PARTY, {"cycle": str(cycle)}, name)
-            membership = AsyncMembership(SimOwner(client), member, "a membership", self.world.ttl, None)
+            membership = AsyncMembership(SimOwner(client), member, KeyLabel("membership", PARTY), self.world.ttl, None)
             membership._start(scoped=True)
             self._kept[member.key] = (client, membership)
             staying = False
