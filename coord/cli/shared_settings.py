@@ -104,11 +104,12 @@ def _all_equal(values: Sequence[object]) -> bool:
 
 
 def _assign(settings: dict[str, Any], key: Key, value: Any) -> None:
-    section = settings.setdefault(key[0], {}) if len(key) > 1 else settings
+    *parents, name = key
+    section = settings.setdefault(parents[0], {}) if parents else settings
     if value is None:
-        del section[key[-1]]
+        del section[name]
     else:
-        section[key[-1]] = value
+        section[name] = value
 
 
 def _paths(name: str, value: Any) -> list[str]:
