@@ -15,7 +15,8 @@ class EditableWheel(editable_wheel):
 
     def finalize_options(self) -> None:
         """Describe the project as a src layout, for which setuptools writes a plain ``.pth`` file."""
-        if Path(".editable/coord").is_symlink():
+        link = Path(".editable/coord")
+        if link.is_symlink() and (link / "recipes/__init__.py").exists():  # Git for Windows may create unusable links
             self.distribution.package_dir = {"": ".editable"}
         super().finalize_options()
 
