@@ -38,7 +38,8 @@ def _read_like(hint: Any, text: str) -> Any:
     """Return the text as a value of the hint's type, or None if the hint does not apply."""
     parsed = json_or_text(text)
     if isinstance(hint, str):
-        return text if text == hint or isinstance(parsed, bool | int | float) else None
+        # A boolean does not fit: as a string, false would be truthy.
+        return text if text == hint or type(parsed) in (int, float) else None
     if parsed != text and not isinstance(hint, bool):
         return None  # JSON has a type of its own, but 0 and 1 are also flags
     try:

@@ -67,6 +67,7 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
             assert repr(config.update_stored({name: text}).new[name]) == repr(value)
     changed = config.update({"db/pin": 1234, "workers": "many", "debug": {"sql": True}}).new
     assert (changed["db"], changed["workers"], changed["debug"]) == ({"pin": "1234"}, "many", {"sql": True})
+    assert config.update({"version": False}).new["version"] is False
 
 
 def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
