@@ -14,6 +14,7 @@ def test_a_lost_lock(coord_server, coord_client):
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -27,6 +28,20 @@ if TYPE_CHECKING:  # imported lazily, because every pytest run loads this file
     from coord.testing.server import FaultyServer
 
 _FAST = ("--heartbeat-interval=50", "--election-timeout=500")
+
+
+@pytest.fixture(autouse=True)
+def _coord_restore_endpoints(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Restore ``COORD_ENDPOINTS`` last: `monkeypatch` may end after `coord_server`, and bring back its URL."""
+    original = os.environ.get("COORD_ENDPOINTS")
+    yield
+    if "coord_server" in request.fixturenames:
+        from coord._client.default_client.blocking import publish
+
+        os.environ.pop("COORD_ENDPOINTS", None)
+        if original is not None:
+            os.environ["COORD_ENDPOINTS"] = original
+        publish()  # an earlier fixture may have called `configure`
 
 
 @pytest.fixture

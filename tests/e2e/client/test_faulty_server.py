@@ -166,12 +166,15 @@ def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, m
             with coord_server.partition():
                 assert visit() == (1, 2)
 
+        def test_patched_environment(monkeypatch, coord_server):
+            monkeypatch.setenv("COORD_ENDPOINTS", coord_server.url)
+
         def test_after(visit):
             assert visit() == (3, 4)
             assert os.environ["COORD_ENDPOINTS"] == "memory://"
         """
     )
-    pytester.runpytest_subprocess("-p", "coord.testing.plugin").assert_outcomes(passed=6)
+    pytester.runpytest_subprocess("-p", "coord.testing.plugin").assert_outcomes(passed=7)
 
 
 def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
