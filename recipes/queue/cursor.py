@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from coord._core.backend import Session, Ticket
+from coord.recipes._base.ownership.hold import Hold
 from coord.recipes.queue.head import HeadPage, ReadyJob
 
 MAX_PAGE_AGE: Final = 0.5
@@ -38,12 +39,14 @@ class Cursor:
         page: The latest page, without the jobs that were taken from it.
         spread: The number of batches to choose among.
         pending: The jobs that the current call has claimed, or may have claimed.
+        turn: The current call's key in the wait queue, while it is the first idle consumer.
     """
 
     session: Session
     page: HeadPage | None = None
     spread: int = 1
     pending: dict[Ticket, ReadyJob] = field(default_factory=dict)
+    turn: Hold | None = None
     _read_at: float = 0.0
     _used_at: float = 0.0
     _wins: int = 0

@@ -11,7 +11,8 @@ from coord._core.backend import Backend
 from coord._core.model import KeyValue
 from coord.errors import CallTimeout, Compacted
 from coord.ops import Delete, Txn
-from coord.recipes._base.ownership.wait_queue import PositionLost, WaitQueue, deletions_of, election_rules
+from coord.recipes._base.ownership.hold import owns
+from coord.recipes._base.ownership.wait_queue import PositionLost, WaitQueue, deletions_of, lock_rules
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.requeue import Requeuer
@@ -30,7 +31,7 @@ class Standby(WaitQueue):
     """
 
     def __init__(self, backend: Backend, head: QueueHead, requeuer: Requeuer) -> None:
-        super().__init__(backend, election_rules(head.keys.consumer_queue))
+        super().__init__(backend, lock_rules(head.keys.consumer_queue))
         self._head = head
         self._requeuer = requeuer
 
@@ -58,4 +59,9 @@ class Standby(WaitQueue):
         """Let the second waiter watch for jobs. If the first one is not stuck after all, both do until it has a job."""
         for first in await retrier.repeat(lambda deadline: self.contenders(deadline, limit=1)):
             logger.debug("replacing the first idle consumer of queue %r, %r", self._head.keys.queue, first.key)
-            await retrier.txn(Txn(then=(Delete(first.key),)))
+            await retrier.txn(leave_txn(first.key, first.create_revision))
+
+
+def leave_txn(key: bytes, fence: int) -> Txn:
+    """Return the transaction that removes a waiter. Keys are reused, so a late copy must not match a later waiter."""
+    return Txn((owns(key, fence),), (Delete(key),))

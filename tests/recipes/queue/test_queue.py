@@ -364,6 +364,25 @@ def test_stuck_waiters_do_not_keep_a_job_from_an_idle_consumer(sandbox: Sandbox)
     assert sandbox.server.keys(ROOT + b"line/") == [ROOT + b"line/77-1", ROOT + b"line/77-2"]
 
 
+def test_a_claim_leaves_the_wait_queue_but_a_late_copy_spares_the_next_use_of_the_key(sandbox: Sandbox) -> None:
+    mail, producer, client = mail_queue(sandbox), mail_queue(sandbox), sandbox.clients[0]
+    waiters: list[bytes] = []
+
+    def wake() -> None:
+        waiters.extend(sandbox.server.keys(ROOT + b"line/"))
+        client.requests.clear()
+        producer.put("x")
+
+    client.while_waiting.append(wake)
+    with mail.take():
+        [claim] = client.requests
+        assert sandbox.server.keys(ROOT + b"line/") == []
+    # The conditions of a claim can hold for a late copy, if a retry failed because of a job with a higher priority.
+    client.while_waiting += [lambda: sandbox.server.txn(claim._replace(compares=())), wake]
+    mail.take().ack()
+    assert waiters == [waiters[0]] * 2
+
+
 def test_invalid_arguments(sandbox: Sandbox) -> None:
     options: Any
     for options in (

@@ -34,7 +34,7 @@ def test_with_a_backlog_a_delivery_is_two_requests() -> None:
     assert requests(3, pause=0, first=5, last=25) < 3
 
 
-@pytest.mark.parametrize(("consumers", "most"), [(1, 6), (10, 8), (100, 8)])
+@pytest.mark.parametrize(("consumers", "most"), [(1, 5), (10, 7), (100, 7)])
 def test_a_new_job_does_not_wake_the_idle_consumers(consumers: int, most: float) -> None:
     checks = (consumers - 1) * 0.3 / CHECK_SECONDS  # these depend on time, not on the number of jobs
     assert requests(consumers, pause=0.3, first=5, last=25) <= most + checks
