@@ -1,0 +1,46 @@
+"""The pauses between the attempts of a request."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from coord._core.coroutines import run_blocking
+from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
+from coord.recipes._base.retry import ATTEMPT_SECONDS, Retrier
+from tests.support.direct_backend import Sandbox
+
+
+def pauses(sandbox: Sandbox, retrier: Retrier, errors: list[CoordError], after: float = ATTEMPT_SECONDS) -> list[float]:
+    starts: list[float] = []
+
+    async def request(deadline: float) -> None:
+        starts.append(sandbox.clock.now())
+        if errors:
+            sandbox.clock.advance(after)
+            raise errors.pop()
+
+    run_blocking(retrier.repeat(request))
+    return [round(later - earlier - after, 6) for earlier, later in pairwise(starts)]
+
+
+def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
+    retrier = Retrier((sandbox := Sandbox()).client(), None)
+    first, *later = zip(*(pauses(sandbox, retrier, [CallTimeout("slow")] * 5) for _ in range(30)), strict=True)
+    assert set(first) == {0.1}
+    for seen, longest in zip(later, (2, 4, 8, 8), strict=True):
+        assert min(seen) < longest / 2 < max(seen) <= longest
+
+
+@pytest.mark.parametrize(("error", "after"), [(Unavailable("down"), ATTEMPT_SECONDS), (OutcomeUnknown("election"), 1)])
+def test_other_failures_are_retried_promptly(error: CoordError, after: float) -> None:
+    retrier = Retrier((sandbox := Sandbox()).client(), None)
+    assert pauses(sandbox, retrier, [error] * 4, after) == [0.1] * 4
+
+
+def test_a_pause_leaves_time_for_the_last_attempt() -> None:
+    sandbox = Sandbox()
+    for _ in range(10):
+        retrier = Retrier(sandbox.client(), sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
+        assert pauses(sandbox, retrier, [CallTimeout("slow")] * 2)[1] <= 0.2
