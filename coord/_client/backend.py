@@ -181,6 +181,10 @@ class BackendBase(Backend):
     def check_reachable(self) -> None:
         """See `Backend.check_reachable`. Without a network, there are no outages to remember."""
 
+    async def visits_deleted_keys(self, *, deadline: float | None) -> bool:
+        """See `Backend.visits_deleted_keys`."""
+        return False
+
     async def txn(self, request: Txn, *, deadline: float | None, repeatable: bool = False) -> TxnResult:
         """See `Backend.txn`."""
         commit = self._commit_repeatable if repeatable else self._commit

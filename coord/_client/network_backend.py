@@ -30,7 +30,7 @@ from coord._core.model import LeaseInfo, RangeResult
 from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, shielded
 from coord._core.warn import warn_caller
 from coord._wire.extensions_pb2 import TimesResponse
-from coord.errors import ClosedError
+from coord.errors import ClosedError, RequestError, Unsupported
 from coord.ops import Compare, Get
 
 T = TypeVar("T")
@@ -56,6 +56,7 @@ class _NetworkBackend(BackendBase):
 
     _new_mailbox: Callable[[], Any]
     _new_hub: Callable[..., BlockingHub | AsyncHub]
+    _lacks_times = False
 
     def __init__(
         self,
@@ -132,6 +133,16 @@ class _NetworkBackend(BackendBase):
     async def times(self, first: int, last: int, *, deadline: float | None) -> TimesResponse:
         """Return the times of a range of revisions. Recipes cannot use this, because etcd does not support it."""
         return await self._send(calls.times(first, last), deadline)
+
+    async def visits_deleted_keys(self, *, deadline: float | None) -> bool:
+        """See `Backend.visits_deleted_keys`. Only the bundled server answers `times`."""
+        try:
+            if not self._lacks_times:
+                await self.times(1, 1, deadline=deadline)
+                return False
+        except RequestError as error:  # a proxy may fail an unknown method in any way
+            self._lacks_times = isinstance(error, Unsupported)
+        return True
 
     def _start_keeper(self) -> None:
         self._keeper.start()

@@ -254,6 +254,10 @@ class Backend(Protocol):
         """
         ...
 
+    async def visits_deleted_keys(self, *, deadline: float | None) -> bool:
+        """Return whether deleted keys may slow down `range`, as on etcd. Only a recipe's cost may depend on this."""
+        ...
+
     async def txn(self, request: Txn, *, deadline: float | None, repeatable: bool = False) -> TxnResult:
         """Commit a transaction. An attempt is retried only if it definitely had no effect.
 

@@ -1,6 +1,6 @@
 """What a consumer remembers between takes, and how it chooses the next job.
 
-A consumer works through a cached page in order, one batch of adjacent jobs at a time. Consumers that all go for the
+A consumer works through a page in order, one batch of adjacent jobs at a time. Consumers that all go for the
 first batch would mostly conflict, so one that has lost a race chooses at random among the first batches of the highest
 priority. Each lost race makes the choice four times as wide, and it narrows again when the conflicts stop.
 """
@@ -16,9 +16,7 @@ from typing import Final
 from coord._core.backend import Session, Ticket
 from coord.recipes._base.ownership.hold import Hold
 from coord.recipes.queue.head import HeadPage, ReadyJob
-
-MAX_PAGE_AGE: Final = 0.5
-"""Seconds for which a page is reused. It does not show jobs that have been delayed or orphaned since."""
+from coord.recipes.queue.pager import MAX_PAGE_AGE, Pager
 
 MAX_SPREAD: Final = 32
 """The most batches that a consumer chooses among."""
@@ -35,38 +33,31 @@ class Cursor:
     """One consumer's view of the head of a queue, used by one call at a time.
 
     Attributes:
-        session: The session during which the page was read.
-        page: The latest page, without the jobs that were taken from it.
+        pager: The source of its pages.
+        session: The session of the current call.
         spread: The number of batches to choose among.
         pending: The jobs that the current call has claimed, or may have claimed.
         turn: The current call's key in the wait queue, while it is the first idle consumer.
     """
 
-    session: Session
-    page: HeadPage | None = None
+    pager: Pager
+    session: Session = field(init=False)
     spread: int = 1
     pending: dict[Ticket, ReadyJob] = field(default_factory=dict)
     turn: Hold | None = None
-    _read_at: float = 0.0
     _used_at: float = 0.0
     _wins: int = 0
     _skipped: ReadyJob | None = None
     _skips: int = 0
     _random: random.Random | None = None
 
-    def is_current(self, session: Session, now: float) -> bool:
+    def is_current(self, now: float) -> bool:
         """Return whether the cursor may be used for another take."""
-        return session is self.session and now - self._used_at <= MAX_PAGE_AGE
-
-    def is_fresh(self, now: float) -> bool:
-        """Return whether the page may still be used."""
-        return now - self._read_at <= MAX_PAGE_AGE
+        return now - self._used_at <= MAX_PAGE_AGE
 
     def choose(self, page: HeadPage, count: int, seed: bytes, now: float) -> int:
         """Return the position of the first of `count` jobs to claim. `seed` must differ between consumers."""
         self._used_at = now
-        if page is not self.page:
-            self._read_at = now
         first = page.first_jobs[0]
         if self.spread == 1 or (first == self._skipped and self._skips >= MAX_SKIPS):
             return 0
@@ -77,7 +68,7 @@ class Cursor:
     def won(self, page: HeadPage, position: int, count: int) -> None:
         """Record that the `count` jobs at `position` were claimed."""
         jobs = page.first_jobs
-        self.page = page._replace(first_jobs=jobs[:position] + jobs[position + count :])
+        self.pager.keep(page._replace(first_jobs=jobs[:position] + jobs[position + count :]))
         if position:
             self._skips = self._skips + 1 if jobs[0] == self._skipped else 1
             self._skipped = jobs[0]
@@ -85,10 +76,10 @@ class Cursor:
         if self._wins == WINS_TO_NARROW:
             self.spread, self._wins = max(1, self.spread // 2), 0
 
-    def lost(self, page: HeadPage) -> None:
+    def lost(self) -> None:
         """Record that a chosen job was gone.
 
-        On a cached page, that alone is no sign of a race: the job may have been purged or taken long ago.
+        On an inherited page, that alone is no sign of a race: the job may have been purged or taken long ago.
         """
-        if page is not self.page or self.spread > 1:
+        if not self.pager.inherited or self.spread > 1:
             self.spread, self._wins = min(MAX_SPREAD, 4 * self.spread), 0

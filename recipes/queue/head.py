@@ -17,14 +17,14 @@ from __future__ import annotations
 import os
 import socket
 from bisect import bisect_left
+from collections.abc import Sequence
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coord._core.model import KeyValue, RangeResult, TxnResult
-from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
+from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing
 from coord.recipes._base.keys import all_of
-from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.batch import Batcher
 from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate
 from coord.recipes.queue.storage import QueueEntry, QueueKeys, parse_ready
@@ -44,6 +44,13 @@ class ReadyJob(NamedTuple):
         return self.entry._replace(attempts=self.entry.attempts + 1)
 
 
+class Snapshot(NamedTuple):
+    """The results of `QueueHead.read_ops` at one revision."""
+
+    revision: int
+    ranges: Sequence[RangeResult]
+
+
 class HeadPage(NamedTuple):
     """The head of a queue at one revision.
 
@@ -51,7 +58,7 @@ class HeadPage(NamedTuple):
         revision: The revision at which the page was read.
         first_jobs: The jobs that are known to come first, in order.
         more: Whether there are ready jobs beyond the page.
-        size: Number of keys on the page.
+        ready_since: The revision at which the oldest job on the page became ready; 0 if there is none.
         unclaimed: Number of taken jobs minus the number of claims. It is positive after a consumer has died.
         first_due: Due time of the first delayed job, in Unix milliseconds; None if there is none.
         returned_revision: The revision at which a job was last requeued.
@@ -63,7 +70,7 @@ class HeadPage(NamedTuple):
     revision: int
     first_jobs: tuple[ReadyJob, ...]
     more: bool
-    size: int
+    ready_since: int
     unclaimed: int
     first_due: int | None
     returned_revision: int
@@ -81,32 +88,33 @@ class QueueHead:
     """Builds the transactions that read the head of a queue and claim jobs, and parses their responses.
 
     Attributes:
-        gate_keys: The gate, and the key of the task that opens it, if any.
         batcher: Combines the transactions that claim or settle jobs.
         page_size: Ready jobs per page, for a consumer that takes one at a time.
         batch_size: Jobs that one transaction enqueues or makes ready. This is half a page, because such jobs
             share their order, and are known to come first only if the page also shows a job of the next batch.
+        window_size: How many ready jobs, and how many delayed ones, a watching consumer keeps in memory.
     """
 
     page_size = 32
     batch_size = 16
+    window_size = 512
 
     def __init__(self, keys: QueueKeys, gate: QueueGate | None = None) -> None:
         self.keys: Final = keys
         self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
         self._host = socket.gethostname()
-        self.gate_keys: Final = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
+        gate_keys = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
         self._read_state = (
             Get(*all_of(keys.taken_jobs), count_only=True),
             Get(*all_of(keys.claims + b"/"), count_only=True),
             Get(*all_of(keys.delayed), limit=1, keys_only=True),
             Get(keys.returned, keys_only=True),
-            *map(Get, self.gate_keys),
+            *map(Get, gate_keys),
         )
 
-    def read_ops(self, limit: int = 0) -> tuple[Op, ...]:
-        """Return the operations that read a page. `parse_page` expects them at the end of a transaction."""
+    def read_ops(self, limit: int = 0) -> tuple[Get, ...]:
+        """Return the operations that read a page."""
         return (self.read_jobs(limit), *self._read_state)
 
     def page_size_for(self, count: int) -> int:
@@ -124,21 +132,23 @@ class QueueHead:
         """
         ready = result.range(-1)
         jobs = _first_jobs(self.keys, ready)
-        return page._replace(revision=result.header.revision, first_jobs=jobs, more=ready.more, size=len(ready.items))
+        return page._replace(revision=result.header.revision, first_jobs=jobs, more=ready.more)
 
-    def parse_page(self, result: TxnResult) -> HeadPage:
-        """Parse the response to a transaction that ends with `read_ops`."""
-        end = len(result.results)
-        positions = range(end - 5 - len(self.gate_keys), end)
-        ready, taken, claims, delayed, returned, gate, *task = map(result.range, positions)
+    def snapshot(self, result: TxnResult) -> Snapshot:
+        """Extract the reads from the response to a transaction that ends with `read_ops`."""
+        return Snapshot(result.header.revision, [result.range(at) for at in range(-1 - len(self._read_state), 0)])
+
+    def parse_page(self, snapshot: Snapshot) -> HeadPage:
+        """Return the page that a snapshot describes."""
+        ready, taken, claims, delayed, returned, gate, *task = snapshot.ranges
         state = gate.first.value if gate.first else CLOSED if self._gate else OPEN
         count = self._gate.count if self._gate else None
         condition_met = (count is not None and ready.count >= count) or any(each.items for each in task)
         return HeadPage(
-            revision=result.header.revision,
+            revision=snapshot.revision,
             first_jobs=_first_jobs(self.keys, ready),
             more=ready.more,
-            size=len(ready.items),
+            ready_since=min([each.create_revision for each in ready.items], default=0),
             unclaimed=taken.count - claims.count,
             first_due=self.keys.parse_due(delayed.first.key) if delayed.first else None,
             returned_revision=returned.first.mod_revision if returned.first else 0,
@@ -147,31 +157,9 @@ class QueueHead:
             gate_can_open=state == CLOSED and condition_met,
         )
 
-    async def read(self, retrier: Retrier, count: int = 1) -> HeadPage:
-        """Read a page for takes of `count` jobs. It is large enough to determine the first one."""
-        limit = self.page_size_for(count)
-        while True:
-            page = self.parse_page(await retrier.txn(Txn(then=self.read_ops(limit))))
-            if page.first_jobs or not page.more:
-                return page
-            limit = 4 * page.size
-
-    async def write(self, compares: tuple[Compare, ...], writes: tuple[Op, ...], retrier: Retrier) -> HeadPage:
-        """Commit a conditional write and return the resulting page, whether or not the conditions held."""
-        return self.parse_page(await retrier.txn(self.write_txn(compares, writes)))
-
-    def write_txn(self, compares: tuple[Compare, ...], writes: tuple[Op, ...]) -> Txn:
-        """Return the transaction of `write`."""
-        reads = self.read_ops()
-        return Txn(compares, (*writes, *reads), reads)
-
     def gate_unchanged(self, page: HeadPage) -> Compare:
         """Return the condition that the gate has not been written since the page was read."""
         return Compare(self.keys.gate, Attribute.MOD, Relation.EQUAL, page.gate_revision)
-
-    async def open_gate(self, page: HeadPage, retrier: Retrier) -> HeadPage:
-        """Open the gate unless another client has written it since the page was read."""
-        return await self.write((self.gate_unchanged(page),), (Put(self.keys.gate, OPEN),), retrier)
 
     def take_txn(self, claim: bytes, lease: int, page: HeadPage, job: ReadyJob) -> Txn:
         """Return the transaction that takes a job of the page and creates `claim`. Its last result is the content.

@@ -34,6 +34,7 @@ from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.items import ItemModel, encode_item
 from coord.recipes.queue.job import AsyncJob, ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
+from coord.recipes.queue.pager import Pager
 from coord.recipes.queue.producer import NewJob, Producer, batches
 from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
@@ -289,7 +290,7 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        page = await run_async(self._head.read(self._retrier(timeout)))
+        page = await run_async(Pager(self._client._backend, self._head).peek(self._retrier(timeout)))
         return not (page.gate_open or page.gate_can_open)
 
     async def job(self, job_id: str, *, timeout: Timeout = DEFAULT) -> JobInfo | None:
@@ -425,11 +426,12 @@ class AsyncQueue(Named, AsyncDelivery[AsyncJob[ItemT]], Generic[ItemT]):
             else:
                 return job
 
-    def _taker(self, backend: Backend) -> Take:
-        """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
-        consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting())
+    def _taker(self, backend: Backend) -> tuple[Take, Pager]:
+        """Return the `take` and the pager of a worker, whose backend stops before the worker's jobs are settled."""
+        pager = Pager(backend, self._head, worker=True)
+        consumer = Consumer(backend, self._head, self._requeuer, backend.lasting(), pager)
         take = partial(consumer.take, AcquireOptions(self._ttl, None), self._make_job)
-        return lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)
+        return (lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)), pager
 
     def _make_job(self, claim: Claim) -> AsyncJob[ItemT]:
         return AsyncJob(claim, self._visibility, self._on_lost)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from coord._core.model import KeyValue, TxnResult
@@ -22,6 +22,7 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.failure import FailureReport, JobFailure
 from coord.recipes.queue.head import HeadPage, QueueHead
+from coord.recipes.queue.pager import Pager
 from coord.recipes.queue.storage import QueueEntry, parse_entry
 
 logger = logging.getLogger("coord.queue")
@@ -31,7 +32,7 @@ class Requeuer:
     """Returns jobs to one queue.
 
     Args:
-        head: Reads the head of the queue.
+        head: The head of the queue.
         max_attempts: Number of deliveries after which a job is dead; None for no limit.
         backoff: How long a failed job waits.
         wall_clock: Returns the Unix time, which is used only for delays.
@@ -40,7 +41,6 @@ class Requeuer:
     def __init__(
         self, head: QueueHead, max_attempts: int | None, backoff: Backoff, wall_clock: Callable[[], float]
     ) -> None:
-        self._head = head
         self.keys: Final = head.keys
         self.batcher: Final = head.batcher
         self.max_attempts = max_attempts
@@ -89,42 +89,39 @@ class Requeuer:
         """
         return page.unclaimed != self._foreign_count
 
-    async def _with_halving(self, move: Callable[[Retrier], Awaitable[HeadPage]], retrier: Retrier) -> HeadPage:
+    async def _with_halving(self, move: Callable[[], Awaitable[None]]) -> None:
         """Repeat `move` with smaller batches while the server refuses their size. No job is taken until it succeeds."""
         while True:
             size = self._batch_size
             try:
-                return await move(retrier)
+                return await move()
             except RequestTooLarge:
                 if size == 1:
                     raise
                 self._batch_size = size // 2
 
-    async def requeue_orphans(self, retrier: Retrier) -> HeadPage:
-        """Requeue all taken jobs that have no claim, and return the new head."""
-        return await self._with_halving(self._requeue_orphans, retrier)
+    async def requeue_orphans(self, pager: Pager, retrier: Retrier) -> None:
+        """Requeue all taken jobs that have no claim."""
+        await self._with_halving(partial(self._requeue_orphans, pager, retrier))
 
-    async def _requeue_orphans(self, retrier: Retrier) -> HeadPage:
+    async def _requeue_orphans(self, pager: Pager, retrier: Retrier) -> None:
         keys, batch_size = self.keys, self._batch_size
         reads = (Get(*all_of(keys.taken_jobs)), Get(*all_of(keys.claims + b"/"), keys_only=True))
         found = await retrier.txn(Txn(then=reads))
         taken, claims = found.range(0).items, {item.key for item in found.range(1).items}
         moves = list(self._orphan_moves(taken, claims))
-        page = None
         for start in range(0, len(moves), batch_size):
-            page = await self._commit_orphans(moves[start : start + batch_size], retrier)
-        if page is None:
+            await self._commit_orphans(moves[start : start + batch_size], pager, retrier)
+        if not moves:
             self._foreign_count = len(taken) - len(claims)
-            page = await self._head.read(retrier)
-        return page
+            pager.invalidate()
 
-    async def _commit_orphans(self, moves: Sequence[tuple[Txn, FailureReport]], retrier: Retrier) -> HeadPage:
+    async def _commit_orphans(self, moves: Sequence[tuple[Txn, FailureReport]], pager: Pager, retrier: Retrier) -> None:
         requests, reports = zip(*moves, strict=True)
-        response = await retrier.txn(self._head.write_txn((), (*requests, Put(self.keys.returned))))
+        response = await pager.write((), (*requests, Put(self.keys.returned)), retrier)
         for report, result in zip(reports, response.results, strict=False):
             if isinstance(result, TxnResult) and result.succeeded:  # otherwise another consumer was faster
                 report.log()
-        return self._head.parse_page(response)
 
     def _orphan_moves(self, taken: Sequence[KeyValue], claims: set[bytes]) -> Iterator[tuple[Txn, FailureReport]]:
         for item in taken:
@@ -151,20 +148,19 @@ class Requeuer:
     def _now(self) -> int:
         return int(self.wall_clock() * 1000)
 
-    async def move_due(self, retrier: Retrier) -> HeadPage:
-        """Make one batch of due jobs ready, and return the new head.
+    async def move_due(self, page: HeadPage, pager: Pager, retrier: Retrier) -> None:
+        """Make one batch of due jobs ready.
 
         A job enqueued with a delay joins the end of the queue. A job nacked with a delay keeps its position.
         """
-        return await self._with_halving(self._move_due, retrier)
+        await self._with_halving(partial(self._move_due, page, pager, retrier))
 
-    async def _move_due(self, retrier: Retrier) -> HeadPage:
-        keys = self.keys
-        found = await retrier.read(
-            Get(keys.delayed, keys.delayed + b"%016x" % (self._now() + 1), limit=self._batch_size)
-        )
+    async def _move_due(self, page: HeadPage, pager: Pager, retrier: Retrier) -> None:
+        keys, end = self.keys, self.keys.delayed + b"%016x" % (self._now() + 1)
+        found = await retrier.read(Get(pager.earliest_due(page), end, limit=self._batch_size))
         if not found.items:
-            return await self._head.read(retrier)
+            pager.expect()
+            return
         moves: list[Op] = []
         requeued = False
         for item in found.items:
@@ -179,4 +175,4 @@ class Requeuer:
         if requeued:
             moves.append(Put(keys.returned))
         # If another consumer has moved this batch, writing `returned` again would invalidate every consumer's page.
-        return await self._head.write((unchanged(found.items[0].key, found.items[0]),), tuple(moves), retrier)
+        await pager.write((unchanged(found.items[0].key, found.items[0]),), tuple(moves), retrier)

@@ -14,13 +14,14 @@ from coord.ops import Delete, Txn
 from coord.recipes._base.ownership.hold import owns
 from coord.recipes._base.ownership.wait_queue import PositionLost, WaitQueue, deletions_of, lock_rules
 from coord.recipes._base.retry import Retrier
-from coord.recipes.queue.head import QueueHead
+from coord.recipes.queue.head import HeadPage
+from coord.recipes.queue.pager import Pager
 from coord.recipes.queue.requeue import Requeuer
 
 logger = logging.getLogger("coord.queue")
 
 CHECK_SECONDS: Final = 1.5
-"""How often a consumer that is not first checks for jobs that the first one has left waiting."""
+"""How soon a consumer that is not first notices a job that the first one has left waiting."""
 
 
 class Standby(WaitQueue):
@@ -28,37 +29,48 @@ class Standby(WaitQueue):
 
     A consumer whose event loop is blocked keeps its lease, so its key does not expire. Any number of waiters can be
     stuck in a row, which is why all of them check rather than only the second.
+
+    A waiter that watches the queue checks twice as often, and acts only on work that it has seen both times. The first
+    waiter may be about to claim a new job, and a needless takeover would send events to all waiters.
     """
 
-    def __init__(self, backend: Backend, head: QueueHead, requeuer: Requeuer) -> None:
-        super().__init__(backend, lock_rules(head.keys.consumer_queue))
-        self._head = head
+    def __init__(self, backend: Backend, pager: Pager, requeuer: Requeuer) -> None:
+        super().__init__(backend, lock_rules(requeuer.keys.consumer_queue))
+        self._pager = pager
         self._requeuer = requeuer
 
     async def _wait_gone(self, blockers: Sequence[KeyValue], own: bytes, from_revision: int, retrier: Retrier) -> None:
         """Also raise `PositionLost` if a job is left waiting, so that the call starts over and takes it."""
         targets = deletions_of(blockers[0].key, own)
+        earlier: HeadPage | None = None
         with closing(self._backend.watch(targets, from_revision=from_revision)) as watch, suppress(Compacted):
             while True:
-                check_at = self._backend.now() + CHECK_SECONDS
+                checks = 2 if self._pager.watching else 1
+                check_at = self._backend.now() + CHECK_SECONDS / checks
                 if retrier.deadline is not None and retrier.deadline <= check_at:
                     await watch.next(deadline=retrier.deadline, session=retrier.session)
                     return
                 with suppress(CallTimeout):
                     await watch.next(deadline=check_at, session=retrier.session)
                     return
-                if await self._has_work(retrier):
+                page = await self._pager.peek(retrier)
+                if self._has_same_work(page if checks == 1 else earlier, page):
                     await self._remove_first(retrier)
                     raise PositionLost
+                earlier = page if self._has_same_work(page, page) else None
 
-    async def _has_work(self, retrier: Retrier) -> bool:
-        page = self._head.parse_page(await retrier.txn(Txn(then=self._head.read_ops(limit=1))))
-        return page.may_have_job or self._requeuer.is_due(page) or self._requeuer.has_orphans(page)
+    def _has_same_work(self, earlier: HeadPage | None, page: HeadPage) -> bool:
+        """Return whether a page shows work that was already waiting on an earlier one."""
+        return earlier is not None and (
+            (page.may_have_job and page.ready_since <= earlier.revision)
+            or (self._requeuer.is_due(page) and (page.first_due or 0) <= (earlier.first_due or 0))
+            or (self._requeuer.has_orphans(page) and self._requeuer.has_orphans(earlier))
+        )
 
     async def _remove_first(self, retrier: Retrier) -> None:
         """Let the second waiter watch for jobs. If the first one is not stuck after all, both do until it has a job."""
         for first in await retrier.repeat(lambda deadline: self.contenders(deadline, limit=1)):
-            logger.debug("replacing the first idle consumer of queue %r, %r", self._head.keys.queue, first.key)
+            logger.debug("replacing the first idle consumer of queue %r, %r", self._requeuer.keys.queue, first.key)
             await retrier.txn(leave_txn(first.key, first.create_revision))
 
 

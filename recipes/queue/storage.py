@@ -38,6 +38,7 @@ class QueueKeys:
         dedup_keys: ``seen/<key>`` maps a deduplication key to its job.
         dedup_expiries: ``fades/<until>-<key>`` indexes the deduplication keys by expiry time.
         unique_keys: ``unique/<key>`` maps a unique key to its job, until that is finished or dead.
+        tasks: ``tasks/<name>`` maps a task name to its job.
         gate: Whether the queue is open or paused.
     """
 
@@ -60,6 +61,7 @@ class QueueKeys:
         self.dedup_keys: Final = self.root + b"seen/"
         self.dedup_expiries: Final = self.root + b"fades/"
         self.unique_keys: Final = self.root + b"unique/"
+        self.tasks: Final = self.root + b"tasks/"
         self.gate: Final = self.root + b"gate"
 
     def job_key(self, job: str) -> bytes:
@@ -80,7 +82,7 @@ class QueueKeys:
 
     def task_key(self, task: str) -> bytes:
         """Return the key that maps a task name to its job."""
-        return self.root + b"tasks/" + quoted("task", task)
+        return self.tasks + quoted("task", task)
 
     def unique_key(self, entry: QueueEntry) -> bytes:
         """Return the key that a job with a unique key holds."""

@@ -27,6 +27,7 @@ from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes.queue.attempt import Attempt
 from coord.recipes.queue.dispatch import Dispatcher, Take, logger
 from coord.recipes.queue.job import JobBase
+from coord.recipes.queue.pager import Pager
 
 _workers: Final[weakref.WeakKeyDictionary[Background, object]] = weakref.WeakKeyDictionary()
 """The workers of this process, and their event loops."""
@@ -49,7 +50,7 @@ terminating.add(_stop_all)
 class _WorkerBase(Checked):
     _client: RecipeClient
     _queue: str
-    _taker: Callable[[Backend], Take]
+    _taker: Callable[[Backend], tuple[Take, Pager]]
     _decode: Callable[[Any], None]
     _handler: Callable[[Any], Any]
     _concurrency: int
@@ -71,8 +72,8 @@ class _WorkerBase(Checked):
         _workers[handle] = loop
         return handle
 
-    def _dispatcher(self, backend: Backend, take: Take) -> Dispatcher:
-        return Dispatcher(backend, self._queue, take, self._concurrency, self._grace)
+    def _dispatcher(self, backend: Backend, take: Take, pager: Pager) -> Dispatcher:
+        return Dispatcher(backend, self._queue, take, pager, self._concurrency, self._grace)
 
 
 @dataclass(eq=False)
@@ -155,7 +156,7 @@ class Worker(_WorkerBase):
         self, threads: set[threading.Thread], backend: Backend, *, stop: Callable[[], None], fail_if_stuck: bool
     ) -> None:
         pool, inbox = _Threads(backend, self._queue, threads), SimpleQueue[Attempt | None]()
-        take = self._taker(backend)
+        take, pager = self._taker(backend)
         errors: list[BaseException] = []
 
         async def take_for_idle_threads(most: int) -> Sequence[JobBase[Any]]:
@@ -169,7 +170,7 @@ class Worker(_WorkerBase):
                 errors.append(error)
                 stop()
 
-        dispatcher = self._dispatcher(backend, take_for_idle_threads)
+        dispatcher = self._dispatcher(backend, take_for_idle_threads, pager)
         await pool.provide(1, settle, busy=lambda: 0)
         (settler,) = threads
         try:
@@ -242,7 +243,7 @@ class AsyncWorker(_WorkerBase):
         return self._launch(partial(self._work, fail_if_stuck=fail_if_stuck), asyncio.get_running_loop())
 
     async def _work(self, tasks: set[asyncio.Task[Any]], backend: Backend, *, fail_if_stuck: bool) -> None:
-        dispatcher = self._dispatcher(backend, self._taker(backend))
+        dispatcher = self._dispatcher(backend, *self._taker(backend))
         # The default executor may have fewer threads than the worker has slots, and asyncio needs it to resolve names.
         pool = futures.ThreadPoolExecutor(2 * self._concurrency, f"coord-consume {self._queue}")  # with replacements
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Callable
 
@@ -78,3 +79,21 @@ def test_a_worker_claims_its_jobs_together(client: coord.Client) -> None:
 def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., ServerProcess]) -> None:
     with coord.connect(fresh_server("--max-txn-ops=16").endpoint) as client:
         assert work_off(client) == 8
+
+
+def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Client, server_kind: str) -> None:
+    mail, running, go_on = client.queue("mail"), threading.Event(), threading.Event()
+    mail.put("x")
+
+    def handle(job: coord.Job) -> None:
+        running.set()
+        go_on.wait(2 * PATIENCE)
+
+    worker, watches = mail.consume(handle).start(), client._backend._hub._inboxes
+    assert running.wait(PATIENCE)
+    if server_kind != "cluster":  # its faults can fail the probe
+        assert bool(watches) == server_kind.startswith("etcd")
+    stopping = in_thread(worker.stop)
+    until(lambda: not watches, "the watch is closed")
+    go_on.set()
+    stopping()

@@ -36,6 +36,7 @@ from coord.recipes.queue.head import QueueHead
 from coord.recipes.queue.items import ItemModel, encode_item
 from coord.recipes.queue.job import ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
+from coord.recipes.queue.pager import Pager
 from coord.recipes.queue.producer import NewJob, Producer, batches
 from coord.recipes.queue.queue import MAX_PAGE_SIZE, _new_job, _unique
 from coord.recipes.queue.requeue import Requeuer
@@ -287,7 +288,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        page = run_blocking(self._head.read(self._retrier(timeout)))
+        page = run_blocking(Pager(self._client._backend, self._head).peek(self._retrier(timeout)))
         return not (page.gate_open or page.gate_can_open)
 
     def job(self, job_id: str, *, timeout: Timeout = DEFAULT) -> JobInfo | None:
@@ -423,11 +424,12 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             else:
                 return job
 
-    def _taker(self, backend: Backend) -> Take:
-        """Return the `take` of a worker, whose backend stops before the worker's jobs are settled."""
-        consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting())
+    def _taker(self, backend: Backend) -> tuple[Take, Pager]:
+        """Return the `take` and the pager of a worker, whose backend stops before the worker's jobs are settled."""
+        pager = Pager(backend, self._head, worker=True)
+        consumer = Consumer(backend, self._head, self._requeuer, backend.lasting(), pager)
         take = partial(consumer.take, AcquireOptions(self._ttl, None), self._make_job)
-        return lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)
+        return (lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)), pager
 
     def _make_job(self, claim: Claim) -> Job[ItemT]:
         return Job(claim, self._visibility, self._on_lost)

@@ -109,6 +109,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
             producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, call_timeout=1.0
         ),
         "a worker": queue.Shape(producers=(1,), together=2, consumers=(1,), slots=2, work=0.0, call_timeout=1.0),
+        "a worker on etcd": queue.Shape(consumers=(1,), slots=1, pause=0.2, work=0.0, call_timeout=1.0, etcd=(True,)),
         "two consumers": queue.Shape(producers=(1,), consumers=(2,), work=0.0, call_timeout=1.0),
     },
     rate_limit.RateLimitScenario: {"default": rate_limit.Shape(skews=(0.0, 1.0), calls=1, sizes=(2,))},

@@ -58,6 +58,7 @@ class SimBackend(BackendBase):
 
     healthy: Any = True
     cluster_reset_at: Any = -math.inf
+    is_etcd = False
 
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
@@ -121,6 +122,10 @@ class SimBackend(BackendBase):
         """See `coord._core.backend.Backend.range`."""
         result: RangeResult = await self._ask(partial(self._world.server.range, request), deadline, write=False)
         return result
+
+    async def visits_deleted_keys(self, *, deadline: float | None) -> bool:
+        """See `coord._core.backend.Backend.visits_deleted_keys`."""
+        return self.is_etcd
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         ask = partial(self._world.server.txn, request)
