@@ -17,7 +17,7 @@ from coord._client.http2.exchange import TransportError
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._wire import error_mapping
-from coord._wire.statuses import DEADLINE_EXCEEDED, Status
+from coord._wire.statuses import DEADLINE_EXCEEDED, NO_LEADER, Status
 from coord.errors import RequestRefused
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
@@ -64,6 +64,7 @@ class Attempts:
         avoid: Endpoints that failed in this round and should be tried last.
         earlier: The attempts of a read that are still open on silent or slow members.
         late_failure: The last failure that ended a round near the deadline and was not a timeout.
+        leaderless: Whether a member has rejected an attempt because it had no leader.
     """
 
     call: Call[Any]
@@ -83,6 +84,7 @@ class Attempts:
     avoid: frozenset[Endpoint] = frozenset()
     earlier: tuple[Any, ...] = ()
     late_failure: tuple[Endpoint, Status] | None = None
+    leaderless: bool = False
 
     @property
     def requires_leader(self) -> bool:
@@ -107,6 +109,7 @@ class Attempts:
             CoordError: If the failure is not retryable.
         """
         self.count += 1
+        self.leaderless |= failure.status == NO_LEADER
         mapping = error_mapping.lookup(failure.status)
         self.unanswered += failure.sent and mapping.maybe_applied
         if mapping.login and can_login and self.logins < MAX_LOGINS:
@@ -129,7 +132,9 @@ class Attempts:
 
     def is_expired(self, now: float) -> bool:
         """Return whether too little time is left for another attempt."""
-        return self._time_left(now) < TIME_LEFT_MINIMUM
+        # If the next rejection arrived after the deadline, a write that had no effect would raise `OutcomeUnknown`.
+        margin = min(NEAR_DEADLINE, now - self.started) if self.leaderless and self.rounds else 0.0
+        return self._time_left(now) < max(margin, TIME_LEFT_MINIMUM)
 
     def delay(self, now: float) -> float:
         """Return the seconds to wait before the next attempt. It gets at least half of the remaining time."""

@@ -98,6 +98,18 @@ def test_delays_grow_with_jitter_up_to_a_limit() -> None:
         longest = min(DELAY_LIMIT, longest * 2)
 
 
+@pytest.mark.parametrize("timeout", [0.4, 5.0])
+def test_without_a_leader_no_write_is_sent_too_late_for_its_rejection(timeout: float) -> None:
+    call = Call(write=True, deadline=timeout)
+    call.fail(statuses.NO_LEADER, 0.4 * timeout)
+    with pytest.raises(Unavailable, match="no leader"):
+        call.fail(statuses.NO_LEADER, timeout - 0.1)
+
+
+def test_the_other_members_are_tried_even_if_the_first_rejection_is_late() -> None:
+    assert Call(write=True).fail(statuses.NO_LEADER, 4.9, fresh=True) == 0
+
+
 def test_another_endpoint_is_tried_immediately() -> None:
     call = Call()
     assert call.fail(REFUSED, fresh=True) == 0
