@@ -17,6 +17,7 @@ from coord._client.connection import failover
 from coord._client.connection.endpoints import Endpoints
 from coord._client.connection.login import Login
 from coord._client.http2 import dialing
+from coord._client.http2.exchange import UnaryCall
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
 from coord._core.clock import now
@@ -231,6 +232,14 @@ def test_a_login_on_a_silent_member_does_not_block_renewals(members: Members, mo
         until(lambda: not 0 < session.remaining() < 5, "the lease is renewed or lost")
         members.first.set_link(Link.UP)
         session.check()
+
+
+def test_a_leader_check_says_nothing_about_a_write_that_was_sent_after_it() -> None:
+    check, call, before = dialing.LeaderCheck(), UnaryCall(), now()
+    assert check.answer(before, lambda: call) is None
+    call.answer = statuses.NO_LEADER
+    assert check.answer(before, UnaryCall) == statuses.NO_LEADER
+    assert check.answer(now() + 1, UnaryCall) is None
 
 
 # --- one address in front of several members

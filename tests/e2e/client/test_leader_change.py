@@ -58,23 +58,18 @@ def test_a_slow_write_is_sent_once_and_checked_on_its_own_connection(f: AnyClien
 
 
 @pytest.mark.parametrize("report", [NEW_TERM, NO_LEADER])
-def test_a_plain_write_is_never_given_up(f: AnyClient, relay: Relay, report: str) -> None:
+def test_a_plain_write_is_never_given_up(f: AnyClient, relay: Relay, prefix: bytes, report: str) -> None:
+    # With a single endpoint, a plain write is not watched at all.
+    client = f.make([relay.url, relay.url.replace("127.0.0.1", "localhost")], namespace=prefix, timeout=SECONDS)
+    f.do(client.get("k"))
     relay.report, relay.withholds = report, lambda request: request.writes
-    f.do(f.client.put("k", "v"))
+    f.do(client.put("k", "v"))
     assert len(relay.sent(methods.KV_PUT)) == 1
 
 
 def test_a_slow_write_is_repeated_once_per_term(f: AnyClient, relay: Relay) -> None:
     relay.report, relay.patience, relay.withholds = NEW_TERM, 3, lambda request: request.writes
     f.do(f.client.topic("news").publish("hello"))
-    assert len(relay.abandoned) == 1
-
-
-def test_a_check_says_nothing_about_later_writes(f: AnyClient, relay: Relay) -> None:
-    withhold_next_write(relay, NO_LEADER)
-    f.do(f.client.topic("news").publish("first"))
-    relay.report, relay.patience, relay.withholds = NO_RESPONSE, 1, lambda request: request.writes
-    f.do(f.client.topic("news").publish("second"))
     assert len(relay.abandoned) == 1
 
 
