@@ -14,11 +14,13 @@ from coord._core.waiting import (
     Mailbox,
     acquire_lock,
     async_acquire_lock,
+    async_in_thread,
     async_mutex,
     join,
     mutex,
     next_sleep,
 )
+from tests.support.shortages import no_threads
 
 
 def test_single_sleeps_are_limited() -> None:
@@ -90,3 +92,20 @@ def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() ->
         rescue.cancel()
         interrupt.join()
         signal.signal(signal.SIGUSR1, previous)
+
+
+@pytest.mark.linux
+def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled() -> None:
+    calls: list[str] = []
+
+    async def main() -> None:
+        with no_threads():
+            kept, cancelled = (
+                asyncio.create_task(async_in_thread(calls.append, each)) for each in ("kept", "cancelled")
+            )
+            await asyncio.sleep(0)
+        cancelled.cancel()
+        await kept
+
+    asyncio.run(main())
+    assert calls == ["kept"]

@@ -142,7 +142,7 @@ class KeeperThread:
         if first is not threading.current_thread():
             first.join()
             return
-        cleanup = ExitStack()
+        cleanup, failure = ExitStack(), None
         try:
             cleanup.callback(self.ended.fire)
             cleanup.callback(_threads.pop, self, None)
@@ -153,10 +153,12 @@ class KeeperThread:
             while not self.keeper.closed:
                 self._turn(sender)
         except BaseException as error:
-            self._fail(error)
+            failure = error
             raise
         finally:
             with cleanup, notices.batch(run_callback):  # also if the keeper fails again
+                if failure is not None:
+                    self._fail(failure)
                 self._closing = True
                 self.keeper.close(clock.now())
                 self.keeper.lose_all("closed")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.client import threads_program
 
-SECONDS = 30
+SECONDS = 45
 
 
 @pytest.mark.slow

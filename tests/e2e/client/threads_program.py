@@ -55,12 +55,12 @@ class Errors(logging.Handler):
         return True
 
 
-def switch_in_collection(phase: str, _: object) -> None:
+def switch_in_collection(phase: str, info: object) -> None:
     """Let other threads run where a finalizer could, above all while a container is being copied."""
     if phase == "stop":
         if len(hoard) > 50_000:
             hoard.clear()
-        hoard.extend(({}, {}, (phase,), (phase, phase)))  # an object from a free list would start no collection
+        hoard.extend((info, {}, {}, (phase,), (phase, phase)))  # an object from a free list would start no collection
     elif (frame := sys._getframe().f_back) and (file := frame.f_code.co_filename).startswith(PACKAGE):
         time.sleep(0.02 if COPIES.search(linecache.getline(file, frame.f_lineno or 0)) else 0)
 
@@ -162,6 +162,8 @@ async def use_client(url: str, seed: str, size: int) -> None:
             Block(client.discover("web")) as actors.view,
         ):
             worker = actors.queue.consume(callback(handle), concurrency=2).start()
+            for number in range(20):  # a dict that is mostly holes is copied in a safer way
+                await done(client.lock(f"kept{size}-{number}", ttl=600, max_hold=600).acquire())
             if on_loop():
                 await asyncio.gather(*(actors.act() for _ in range(size)))
             else:
@@ -187,7 +189,7 @@ def disturb(seed: int, seconds: float) -> None:
     gc.callbacks.append(switch_in_collection)
     end = time.monotonic() + seconds
     while time.monotonic() < end and not problems:
-        gc.set_threshold(rng.randint(1, 7), 5, 50)
+        gc.set_threshold(rng.choice([1, 1, 1, 2, 3, 5]), 5, 50)
         time.sleep(0.2)
     gc.callbacks.remove(switch_in_collection)
     gc.set_threshold(*thresholds)
@@ -196,7 +198,7 @@ def disturb(seed: int, seconds: float) -> None:
 
 def main(url: str, seed: int, seconds: float) -> None:
     faulthandler.enable()
-    faulthandler.dump_traceback_later(seconds + 4 * PATIENCE, exit=True)
+    faulthandler.dump_traceback_later(seconds + 3.5 * PATIENCE, exit=True)
     logging.getLogger().addHandler(Errors(logging.ERROR))
     threading.excepthook = lambda failure: report(failure.exc_value)
     sys.unraisablehook = lambda failure: report(failure.exc_value)
