@@ -32,7 +32,7 @@ from tests.e2e.support.either import Block, callback, connect, done, on_loop, sl
 from tests.support.waiting import PATIENCE, until
 
 PACKAGE = os.path.dirname(coord.__file__)
-COPIES = re.compile(r"(tuple|list|dict|copy|values|items)\(")
+COPIES = re.compile(r"(tuple|list|dict|copy)\(")
 
 problems: list[str] = []
 completed: list[str] = []
@@ -41,6 +41,7 @@ numbers = itertools.count(1)
 sums: list[int] = []
 put: set[int] = set()
 handled: set[int] = set()
+keepers: list[Any] = []
 hoard: list[object] = []
 over = threading.Event()
 
@@ -61,8 +62,11 @@ def switch_in_collection(phase: str, info: object) -> None:
         if len(hoard) > 50_000:
             hoard.clear()
         hoard.extend((info, {}, {}, (phase,), (phase, phase)))  # an object from a free list would start no collection
-    elif (frame := sys._getframe().f_back) and (file := frame.f_code.co_filename).startswith(PACKAGE):
-        time.sleep(0.02 if COPIES.search(linecache.getline(file, frame.f_lineno or 0)) else 0)
+    elif (frame := sys._getframe().f_back) and frame.f_code.co_filename.startswith(PACKAGE):
+        if COPIES.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)):
+            time.sleep(0.01)
+        elif threading.current_thread().name == "coord-keeper":
+            hoard.extend({} for _ in range(80))  # the whole free list, where a failure costs most
 
 
 async def own(name: str, guard: Any, limit: int = 1) -> None:
@@ -156,6 +160,7 @@ class Actors:
 
 async def use_client(url: str, seed: str, size: int) -> None:
     async with Block(connect(url)) as client:
+        keepers.append(client._backend.keeper)
         actors = Actors(client, seed)
         async with (
             Block(client.register("web", f"127.0.0.1:{size}")) as actors.registration,
@@ -190,7 +195,9 @@ def disturb(seed: int, seconds: float) -> None:
     end = time.monotonic() + seconds
     while time.monotonic() < end and not problems:
         gc.set_threshold(rng.choice([1, 1, 1, 2, 3, 5]), 5, 50)
-        time.sleep(0.2)
+        for keeper in keepers:  # an idle keeper races with nothing
+            keeper.check_keys()
+        time.sleep(0.002)
     gc.callbacks.remove(switch_in_collection)
     gc.set_threshold(*thresholds)
     sys.setswitchinterval(interval)
