@@ -31,6 +31,7 @@ from coord.server.config.urls import Url, parse_url
 _SERVER_FILE: Final = "server.yaml"
 _NAME: Final = re.compile(r"[a-z0-9_][a-z0-9_-]{0,49}")
 _HOST_NAME: Final = re.compile(r"([a-z0-9_-]{1,63}\.)*(?!\d+$)[a-z0-9_-]{1,63}")
+_OTHER_BOOTSTRAP: Final = re.compile(r"join|initial-cluster-state|discovery(-.*)?")
 _IGNORE_FILE: Final = ".gitignore"
 _IGNORE_ALL: Final = b"# This folder contains private keys.\n*\n"
 _MIN_MEMBERS: Final = 2
@@ -308,7 +309,7 @@ def _is_own_ignore_file(file: Path) -> bool:
 
 def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
     """Add `require-auth`, which the files of 1.0.0 lack, and drop what would block founding after a restore."""
-    upgraded = {key: value for key, value in settings.items() if key not in ("join", "initial-cluster-state")}
+    upgraded = {key: value for key, value in settings.items() if not _OTHER_BOOTSTRAP.fullmatch(str(key))}
     spellings = (("client-cert-auth",), ("client-transport-security", "client-cert-auth"))
     cert_auth = [value for key, value in flatten(settings).items() if key in spellings]
     if cert_auth and str(cert_auth[-1]) in TRUE:

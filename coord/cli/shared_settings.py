@@ -14,7 +14,6 @@ _NEVER_COPIED: Final = re.compile(
     r"name|data-dir|.*-urls|initial-cluster|force-new-cluster|(peer-)?(client-)?(cert|key)-file"
 )
 _OWN_FILES: Final = ("tls.crt", "tls.key")
-_NAMES_A_FILE: Final = re.compile(r".*-file|discovery-(cacert|cert|key)")
 _TOKEN_KEY: Final = re.compile(r",(?:priv|pub)-key=([^,]+)")
 
 Key = tuple[str, ...]
@@ -118,7 +117,7 @@ def _paths(name: str, value: Any) -> list[str]:
         return []
     if name == "auth-token":
         return _TOKEN_KEY.findall(value)
-    return [value] if _NAMES_A_FILE.fullmatch(name) else []
+    return [value] if name.endswith("-file") else []
 
 
 def _move_paths(name: str, value: Any, owner: MemberFiles, new: MemberFiles) -> Any:

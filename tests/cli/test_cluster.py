@@ -143,6 +143,14 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
         assert (config.require_auth, config.client_security.trusted_ca_file) == (False, "")
 
 
+def test_the_list_of_members_replaces_discovery(capsys):
+    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    edit("abc", {"initial-cluster": None, "discovery-srv": "example.com"})
+    run(capsys, "cluster", "add-member", "prod", "d=d")
+    for name in "abcd":
+        assert not flags.build(from_file(f"prod/{name}/server.yaml")).discovery.enabled
+
+
 @pytest.mark.parametrize(("name", "copy"), [("a", "a.bak"), ("a", "old"), ("root", "root.bak")])
 def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
     run(capsys, "cluster", "init", "prod", *UNREACHABLE)
