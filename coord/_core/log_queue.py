@@ -102,19 +102,19 @@ class LogQueue:
             with suppress(RuntimeError):  # the interpreter is exiting, or the process has too many threads
                 threading.Thread(target=self._run, name="coord-log", daemon=True).start()
                 return
-        self._burst_end = -math.inf  # the caller must not wait for the end of a burst
-        self._run()
+        self._run(inline=True)
 
-    def _run(self) -> None:
+    def _run(self, *, inline: bool = False) -> None:
         # A message that is added just before the release starts no thread, so check again after it.
         while self._pending and self._writing.acquire(blocking=False):
             try:
-                self._drain()
+                self._drain(inline=inline)
             finally:
                 self._writing.release()
 
-    def _drain(self) -> None:
-        if time.monotonic() >= self._burst_end:
+    def _drain(self, *, inline: bool) -> None:
+        """Log all pending messages. If `inline`, do not wait for the end of a burst: the caller may be the keeper."""
+        if inline or time.monotonic() >= self._burst_end:
             self._summarize()
         while self._pending or self._omitted:
             for _ in range(len(self._pending)):  # a backlog is one burst, however slow the handler is
@@ -124,7 +124,7 @@ class LogQueue:
                     self._pending.popleft()  # last, so that `wait_written` also waits for this message
             if not self._pending:
                 self._written.notify()
-            if time.monotonic() >= self._burst_end:
+            if inline or time.monotonic() >= self._burst_end:
                 self._summarize()
             elif self._omitted:
                 Mailbox().wait(POLL_SECONDS)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import coord
+from coord._core.log_queue import BURST_LIMIT
 from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._base.ownership.hold import Hold
 from tests.client.interrupts import everywhere
@@ -131,6 +132,21 @@ def test_a_blocked_log_does_not_hold_back_on_lost(monkeypatch) -> None:
     coord.Lock(client, "x", on_lost=lambda _: called.set()).acquire()
     client.lose()
     assert called.wait(PATIENCE)
+
+
+def test_a_keeper_that_has_to_log_does_not_wait_for_the_end_of_a_burst(monkeypatch) -> None:
+    def refuse(_: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    free = threading.Event()
+    with coord.connect("memory://") as client, monkeypatch.context() as patch:
+        guards = [client.lock(f"x{number}", ttl=600).acquire() for number in range(BURST_LIMIT + 1)]
+        patch.setattr("coord._core.log_queue.BURST_SECONDS", 2 * PATIENCE)
+        patch.setattr(threading.Thread, "start", refuse)
+        lose_all(client)
+        until(lambda: all(each._interrupted for each in guards), "the keeper tells the holders")
+        client._backend._keeper._call_in_thread(free.set)
+        assert free.wait(PATIENCE)
 
 
 def test_two_callers_that_notice_a_loss_report_it_once(monkeypatch) -> None:
