@@ -51,6 +51,9 @@ ENDED: Final = (LeaseState.LOST, LeaseState.RELEASED)
 LOG_SECONDS: Final = 0.1
 """How long `on_lost`, which may end the process, waits for the loss to be logged."""
 
+LOG_FRACTION: Final = 0.02
+"""The limit of that wait as a fraction of the TTL. It must stay well below the safety margin of a lease."""
+
 _serials: Final = itertools.count()
 
 # Signal handlers and finalizers can run at any point, so every change to these tables is a single dict operation.
@@ -230,6 +233,9 @@ class GuardBase(Checked):
     def _log_loss(self, cause: str) -> None:
         if _logged_losses.setdefault(self._hold, token := object()) is token:
             log_loss(self._label, cause, **self._log_facts())
+
+    def _wait_logged(self) -> None:
+        log_queue.wait_written(min(LOG_SECONDS, LOG_FRACTION * self._hold.session.ttl))
 
     def _loss(self) -> LeaseLost:
         text = f"{self._label} was lost: {self.cause}"
@@ -482,7 +488,7 @@ class BlockGuard(GuardBase):
             notices.postpone(partial(notices.start_soon, thread))
 
     def _call_on_lost(self, on_lost: Callable[[Any], object]) -> None:
-        log_queue.wait_written(LOG_SECONDS)
+        self._wait_logged()
         notify(on_lost, self)
 
 
@@ -552,7 +558,7 @@ class AsyncBlockGuard(GuardBase):
             self._callback = asyncio.create_task(self._call_on_lost(self._on_lost))
 
     async def _call_on_lost(self, on_lost: Callable[[Any], object]) -> None:
-        log_queue.wait_written(LOG_SECONDS)  # an `await` would let the block unwind first
+        self._wait_logged()  # an `await` would let the block unwind first
         await async_notify(on_lost, self)
 
     def _handle_loss_on_loop(self) -> None:

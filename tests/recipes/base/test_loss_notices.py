@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 import coord
-from coord._core.log_queue import BURST_LIMIT
+from coord._client.leases.renewal import safety_margin
+from coord._core.log_queue import BURST_LIMIT, log_queue
 from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._base.ownership.hold import Hold
 from tests.client.interrupts import everywhere
@@ -120,7 +121,7 @@ def test_a_loss_is_logged_before_on_lost_can_end_the_process(kind: str, monkeypa
     monkeypatch.setattr("coord.recipes._base.ownership.guard.LOG_SECONDS", PATIENCE)
     monkeypatch.setattr(logging.getLogger("coord.ownership"), "handle", write_slowly)
     with any_client(kind, "memory://") as f:
-        held = f.do(f.client.lock("x", on_lost=on_lost).acquire())
+        held = f.do(f.client.lock("x", ttl=3600, on_lost=on_lost).acquire())
         lose_all(f.client)
         until(lambda: f.do(f.client.get(held.key)) is None and called.is_set(), "on_lost is called")
     assert steps == ["logged", "on_lost"]
@@ -132,6 +133,15 @@ def test_a_blocked_log_does_not_hold_back_on_lost(monkeypatch) -> None:
     coord.Lock(client, "x", on_lost=lambda _: called.set()).acquire()
     client.lose()
     assert called.wait(PATIENCE)
+
+
+def test_on_lost_stops_waiting_for_the_log_before_a_short_lease_can_expire(monkeypatch) -> None:
+    client, called, waits = Sandbox().client(), threading.Event(), list[float]()
+    monkeypatch.setattr(log_queue, "wait_written", waits.append)
+    coord.Lock(client, "x", ttl=2, on_lost=lambda _: called.set()).acquire()
+    client.lose()
+    assert called.wait(PATIENCE)
+    assert waits[0] < safety_margin(2) / 2
 
 
 def test_a_keeper_that_has_to_log_does_not_wait_for_the_end_of_a_burst(monkeypatch) -> None:
