@@ -18,7 +18,7 @@ from typing import Final
 from coord._core.backend import Backend, Session
 from coord._core.model import TxnResult
 from coord._core.waiting import Listen
-from coord.errors import Compacted, CoordError
+from coord.errors import Compacted, CoordError, RequestRefused
 from coord.ops import Compare, Op, Txn
 from coord.recipes._base.retry import PROBE_SECONDS, Retrier, jitter
 from coord.recipes.queue.follower import FellBehind, Follower
@@ -131,7 +131,7 @@ class Pager:
             if self._follower and await self._follower.reach(self._expected, retrier, until):
                 # The bundled server is slow to count keys at an earlier revision, which an extension needs.
                 return await self._follower.snapshot(retrier, limit, extend=self._keeps_watch)
-        except (Compacted, FellBehind):
+        except (RequestRefused, FellBehind):  # a compacted or restored store lacks the follower's revision
             self.close()
         return None
 

@@ -10,6 +10,8 @@ import pytest
 from coord import Queue
 from coord._core.coroutines import run_blocking
 from coord._core.waiting import Listeners
+from coord._wire.statuses import FUTURE_REVISION
+from coord.errors import RequestRefused
 from coord.ops import Get, Put, Txn
 from coord.recipes.queue import follower
 from tests.support.direct_backend import Sandbox
@@ -161,3 +163,10 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
     worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
     assert worker.run(2) == ["urgent", "stays"]
     assert (sandbox.clock.now() - start, sandbox.server.keys(LINE), worker.reads) == (1.5 + 1.5, [], 1)
+
+
+def test_a_worker_reads_again_if_a_restored_store_lacks_the_revision_of_its_page(worker: Worker) -> None:
+    worker.other.put_many(range(70))
+    worker.run()
+    worker.client.failures.append(RequestRefused(FUTURE_REVISION.text))
+    assert (worker.run(), worker.reads) == ([1], 2)
