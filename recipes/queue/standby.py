@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Final
 
 from coord._core.backend import Backend
@@ -53,7 +54,7 @@ class Standby(WaitQueue):
                 with suppress(CallTimeout):
                     await watch.next(deadline=check_at, session=retrier.session)
                     return
-                page = await self._pager.peek(retrier)
+                page = await self._pager.peek(replace(retrier, backs_off=True))  # these reads can overload etcd
                 if self._has_same_work(page if checks == 1 else earlier, page):
                     await self._remove_first(retrier)
                     raise PositionLost

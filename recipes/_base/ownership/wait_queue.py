@@ -144,6 +144,7 @@ class WaitQueue:
     async def enter(self, session: Session, value: bytes, options: AcquireOptions, *, enter_late: bool = False) -> Hold:
         """Like `take_with`, for a caller that has already called `reject_if_blocked` if it does not wait."""
         retrier = options.retrier(self._backend, session)
+        retrier.backs_off = False  # a contender that sleeps after an outage would block all those behind it
         waiter, joined = Waiter(), self._backend.now()
         ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
         try:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
+from coord import Lock
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
 from coord.recipes._base.retry import ATTEMPT_SECONDS, Retrier
@@ -44,3 +46,18 @@ def test_a_pause_leaves_time_for_the_last_attempt() -> None:
     for _ in range(10):
         retrier = Retrier(sandbox.client(), sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
         assert pauses(sandbox, retrier, [CallTimeout("slow")] * 2)[1] <= 0.2
+
+
+def test_a_contender_for_a_lock_does_not_back_off() -> None:
+    sandbox = Sandbox()
+    client: Any = sandbox.client()
+    begin, start = client._begin, client.now()
+
+    def time_out(request: object, deadline: float) -> None:
+        if client.failures:
+            sandbox.clock.move_to(deadline)
+        begin(request, None)
+
+    client._begin, client.failures = time_out, [CallTimeout("frozen")] * 5
+    with Lock(client, "report", ttl=600):
+        assert client.now() - start == pytest.approx(5 * (ATTEMPT_SECONDS + 0.1))
