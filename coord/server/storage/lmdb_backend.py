@@ -256,7 +256,7 @@ class LmdbBackend:
         self._read_transaction.abort()
         self._environment.close()
         if REPLACES_OPEN_FILES:  # otherwise the rename would free the file's blocks, on the event loop
-            self._replaced_file = os.open(directory / DATABASE_FILE, os.O_RDONLY)
+            self._replaced_file = open_private(directory / DATABASE_FILE)
         RealFiles().replace_database(directory / _COPY, directory)
         self._environment = _open_environment(self._database_files, map_size)
         self._databases = _open_databases(self._environment)
