@@ -34,7 +34,8 @@ class Stream:
         async with asyncio.TaskGroup() as puts:
             for number in range(JOBS_PER_SECOND * MINUTES * 60):
                 due = start + number / JOBS_PER_SECOND
-                await asyncio.sleep(due - time.monotonic())
+                if due > time.monotonic():  # one job per iteration of a busy event loop would fall behind
+                    await asyncio.sleep(due - time.monotonic())
                 self.backlog += 1
                 puts.create_task(queue.put(due, timeout=None))
 
