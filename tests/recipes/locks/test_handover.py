@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coord._core.backend import Ticket
 from coord._core.coroutines import run_blocking
 from coord.errors import LockLost, NotOwner, OutcomeUnknown, UsageError
 from coord.ops import Put, Txn
@@ -58,7 +59,7 @@ def test_a_lock_cannot_be_detached_once_its_holding_time_is_over(monkeypatch: py
     held = Lock(client, "stock", max_hold=3).acquire()
     hand_over = client.hand_over
 
-    def after_a_pause(ticket: object, value: bytes) -> bool:
+    def after_a_pause(ticket: Ticket, value: bytes) -> bool:
         client.sandbox.clock.advance(3)
         return hand_over(ticket, value)
 
