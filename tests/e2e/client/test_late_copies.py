@@ -48,7 +48,7 @@ async def take_turns(client: Any, make: Callable[[], Any]) -> Steps:
             for _ in range(2):  # late copies arrive before the second read
                 assert await do(client.get(held.key))
     yield
-    async with using(make()):  # waits until a recreated key has been deleted
+    async with using(make()) as held:  # waits until a recreated key has been deleted
         assert (await do(client.range(held.key.rpartition(b"/")[0] + b"/", prefix=True))).count == 1
 
 
