@@ -3,6 +3,7 @@
 import pytest
 
 from tests.conformance.wire import WatchStream, end_of, op_delete, op_put
+from tests.support.timing import TooSlow
 
 PUT, DELETE = 0, 1
 NOPUT, NODELETE = 0, 1
@@ -154,6 +155,7 @@ def test_small_response_is_not_split(wire, prefix):
     assert (len(response.events), response.fragment) == (50, False)
 
 
+@pytest.mark.real_time("etcd does not split events that have to wait for the confirmation of their watcher")
 def test_history_is_split_too(wire, large):
     start = wire.get(large + b"0").mod_revision
     stream = wire.watch()
@@ -162,6 +164,8 @@ def test_history_is_split_too(wire, large):
     flags: list[bool] = []
     while len(got) < 5:
         response = stream.receive()
+        if wire.kind.startswith("etcd") and len(response.events) == 5:
+            raise TooSlow("etcd read the history before it had sent the confirmation")
         assert response.ByteSize() < 2 * 1024 * 1024
         flags.append(response.fragment)
         got += [event.kv.key for event in response.events]
