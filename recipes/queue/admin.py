@@ -85,8 +85,6 @@ async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
         if result.succeeded:
             return True
         if repeated and not result.range(0).count:
-            if item.key.startswith(keys.dead):
-                return True
             raise OutcomeUnknown(f"job {job!r} is gone, but a response was lost, and a consumer may have processed it")
 
 

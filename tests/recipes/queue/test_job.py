@@ -129,6 +129,15 @@ def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
     assert mail.depth().total == 0
 
 
+def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: Sandbox) -> None:
+    mail, other = mail_queue(sandbox), mail_queue(sandbox)
+    job_id = mail.put("x")
+    other.take().nack(retry=False)
+    lose_responses(sandbox.clients[0], False, then=lambda: (other.revive(job_id), drain(other)))
+    with pytest.raises(OutcomeUnknown):
+        mail.discard(job_id)
+
+
 def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> None:
     mail, other = mail_queue(sandbox), mail_queue(sandbox)
     job_id = mail.put("x")
