@@ -48,11 +48,19 @@ def groups(*names: str) -> tuple[str, ...]:
     return nox.project.dependency_groups(PYPROJECT, *names)
 
 
+def is_installed() -> bool:
+    """Return whether .venv has coord, with its current metadata."""
+    script, sources = BIN / "coord", ("pyproject.toml", "setup.py", "coord/_core/version.py")
+    return script.exists() and all((ROOT / name).stat().st_mtime < script.stat().st_mtime for name in sources)
+
+
 @functools.cache
 def install(*group_names: str, extras: str = ALL_EXTRAS) -> None:
     """Install coord, extras and dependency groups into .venv, in the versions of constraints.txt."""
-    project = f".[{extras}]" if extras else "."
-    arguments = ["install", "--quiet", "--constraint=constraints.txt", "--editable", project, *groups(*group_names)]
+    optional = [each for extra in extras.split(",") if extra for each in EXTRAS[extra]]
+    # Reinstalling removes coord for a moment, which fails the tests that a second nox is running, as in .ci/run.
+    project = PYPROJECT["project"]["dependencies"] if is_installed() else ["--editable=."]
+    arguments = ["install", "--quiet", "--constraint=constraints.txt", *project, *optional, *groups(*group_names)]
     # uv is five times as fast, but does not read pip's configuration: an index, a proxy or a certificate.
     has_index = "index" in subprocess.check_output([BIN / "pip", "config", "list"], text=True)
     if has_index or subprocess.call(["uv", "pip", *arguments, f"--python={BIN}/python"]):
