@@ -122,8 +122,8 @@ def _swap_default(client: Client | None, in_use: bool) -> tuple[Client | None, b
 
 
 def _move_loop_clients(old_key: object, new_key: object) -> None:
-    for reference in loop_clients.keyrefs():
-        if (loop := reference()) is not None and old_key in (clients := loop_clients.get(loop, {})):
+    for loop in live_keys(loop_clients):
+        if old_key in (clients := loop_clients.get(loop, {})):
             clients[new_key] = clients.pop(old_key)
 
 
