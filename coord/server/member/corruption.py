@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from coord._core.shortage import is_shortage
 from coord._wire.rpc_pb2 import CORRUPT, AlarmRequest, HashKVResponse
 from coord._wire.statuses import STOPPED, Refused, Status
 from coord.errors import CoordError
@@ -87,10 +88,11 @@ class CorruptionCheck:
             for member in await self.suspects():
                 await self._set_alarm(member)
             self._checked_compaction = compacted
-        except Refused as refused:
-            _log.warning("could not compare the members; retrying later", error=str(refused))
-        except Exception as error:  # noqa: BLE001 - the store cannot be read, and an error in a task would go unnoticed
-            self._replica.fatal(error)
+        except Exception as error:  # noqa: BLE001 - an error in a task would go unnoticed
+            if isinstance(error, Refused) or is_shortage(error):  # the first hash needs a descriptor for an import
+                _log.warning("could not compare the members; retrying later", error=str(error))
+            else:  # the store cannot be read
+                self._replica.fatal(error)
 
     async def suspects(self) -> list[int]:
         """Return the IDs of members whose data differs from the majority's; see `find_corrupt_members`.

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
+from unittest.mock import Mock
+
+import pytest
+
 from coord._wire.rpc_pb2 import HashKVResponse, ResponseHeader
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, UNAVAILABLE, Status
+from coord.server.member.corruption import CorruptionCheck
 from coord.server.state.hash_comparison import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
 
 GONE = Status(UNAVAILABLE, "nobody listens there")
@@ -64,3 +71,12 @@ def test_a_member_ahead_of_the_committed_revision_has_another_history() -> None:
 def test_hashes_after_another_compaction_are_not_compared() -> None:
     assert compared(said(1, 7), said(2, 8, compacted=5), said(3, 7), compacted=5) == []
     assert compared(said(1, 7), COMPACTED, said(3, 7), compacted=11) == []
+
+
+@pytest.mark.parametrize(("code", "fatal"), [(errno.EMFILE, False), (errno.EIO, True)])
+def test_a_failed_hash_stops_the_member_unless_it_only_lacked_a_descriptor(code: int, fatal: bool) -> None:
+    replica = Mock()
+    replica.state.members.list.return_value = [Mock()] * 3
+    replica.state.hash_kv_steps.side_effect = OSError(code, "the hash failed")
+    asyncio.run(CorruptionCheck(replica, Mock())._check())
+    assert replica.fatal.called == fatal
