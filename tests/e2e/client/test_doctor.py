@@ -110,8 +110,9 @@ def test_nothing_destructive_is_advised_if_only_the_doctor_cannot_reach_most_mem
     assert not re.search("recover|restore|remove", finding.advice + quorum_advice(statuses))
 
 
-def advice(client: coord.Client) -> str:
-    return " ".join(each.advice for each in client.doctor(timeout=0.5))
+def remedies(client: coord.Client) -> list[str]:
+    advice = " ".join(each.advice for each in client.doctor(timeout=0.5))
+    return re.findall("Only if a majority is gone|coord recover|restore|member remove", advice)
 
 
 @pytest.mark.slow
@@ -129,8 +130,7 @@ def test_lost_members(server_kind: str) -> None:
             assert warning.advice.endswith(f"coord member remove {gone:x}")
             followers[1].kill()
             until(lambda: ("error", "quorum") in found(client, 0.5), "the quorum to be lost")
-            until(lambda: "Only if a majority is gone" in advice(client), "the survivor reports no leader")
-            remedies = re.findall("coord recover|restore|member remove", advice(client))
-            assert remedies == ["coord recover" if server_kind == "bundled" else "restore"]
+            expected = ["Only if a majority is gone", "coord recover" if server_kind == "bundled" else "restore"]
+            until(lambda: remedies(client) == expected, "the advice for a lost majority")
         with coord.connect(leader.endpoint, user="root", password="secret") as client:  # a login needs a quorum
             until(lambda: found(client, 0.5) == {("error", "quorum")}, "the quorum is blamed instead of the member")

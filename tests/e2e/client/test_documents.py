@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import coord
+from coord._system import listening
 from tests.support import tutorial
 from tests.support.documents import DOCUMENTS, ROOT, check_programs
 
@@ -68,8 +69,11 @@ EXAMPLES = examples()
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_examples_in_docstrings_run(name: str) -> None:
+def test_examples_in_docstrings_run(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run them as ``python`` does, or as ``python -m asyncio``, which allows top-level `await`."""
+    # `serving` refuses a process with two ports, and pytest-rerunfailures listens on one in pytest's main process.
+    listeners, unrelated = listening.listeners, listening.listeners()
+    monkeypatch.setattr(listening, "listeners", lambda: [each for each in listeners() if each not in unrelated])
     names: dict[str, object] = {"__name__": "__main__"}
     with asyncio.Runner() as runner:
         for example in EXAMPLES[name]:

@@ -71,7 +71,7 @@ def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch:
         for each in test_documents.EXAMPLES[name]
     ]
     monkeypatch.setitem(test_documents.EXAMPLES, name, examples)
-    test_documents.test_examples_in_docstrings_run(name)
+    test_documents.test_examples_in_docstrings_run(name, monkeypatch)
 
 
 def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
