@@ -77,14 +77,18 @@ async def discard_job(keys: QueueKeys, job: str, retrier: Retrier) -> bool:
     """Delete a job. Return False if there is no such job, or a consumer holds it."""
     retrier = replace(retrier, patient=True)
     while True:  # until the job stays where it was found
-        item, leases = await locate_job(keys, job, retrier)
+        item, leases, revision = await locate_job(keys, job, retrier)
         if item is None or job.encode() in leases or (entry := parse_stored(keys, item)) is None:
             return False
         request = _deletion(keys, item, entry, await read_contents(keys, [entry], retrier))
-        result, repeated = await retrier.resolve(request._replace(otherwise=(Get(keys.job_key(job), count_only=True),)))
+        reads = (Get(keys.job_key(job), count_only=True), Get(keys.returned))
+        result, repeated = await retrier.resolve(request._replace(otherwise=reads))
         if result.succeeded:
             return True
         if repeated and not result.range(0).count:
+            # A dead job can run only after a revival, which writes `returned`.
+            if item.key.startswith(keys.dead) and all(each.mod_revision <= revision for each in result.range(1).items):
+                return True
             raise OutcomeUnknown(f"job {job!r} is gone, but a response was lost, and a consumer may have processed it")
 
 

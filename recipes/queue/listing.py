@@ -106,20 +106,20 @@ async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
 
 async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | None:
     """Return the job with this ID, or None if there is none."""
-    item, leases = await locate_job(keys, job, retrier)
+    item, leases, _ = await locate_job(keys, job, retrier)
     return next(iter(await _describe(keys, [item] if item else [], leases, retrier)), None)
 
 
-async def locate_job(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int]]:
-    """Return the key that holds a job's state, if there is such a job, and the consumers' leases by job ID."""
+async def locate_job(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int], int]:
+    """Return the key that holds a job's state, if any, the consumers' leases by job ID, and the revision of both."""
     direct = (Get(keys.job_key(job), count_only=True), Get(keys.taken_key(job)), Get(keys.dead + job.encode()))
     found = await retrier.txn(Txn(then=(Get(*all_of(keys.claims + b"/")), *direct)))
     if not found.range(1).count:
-        return None, {}
+        return None, {}, found.header.revision
     item = found.range(2).first or found.range(3).first
     for prefix in (keys.delayed, keys.ready):
         item = item or await _search(keys, prefix, job, found.header.revision, retrier)
-    return item, _leases(found)
+    return item, _leases(found), found.header.revision
 
 
 async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retrier: Retrier) -> KeyValue | None:

@@ -129,6 +129,15 @@ def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
     assert mail.depth().total == 0
 
 
+def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    job_id, _ = mail.put_many(["dead", "requeued"])
+    mail.take().nack(retry=False)
+    mail.take().nack(delay=0)
+    lose_responses(sandbox.clients[0], True)
+    assert mail.discard(job_id)
+
+
 def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: Sandbox) -> None:
     mail, other = mail_queue(sandbox), mail_queue(sandbox)
     job_id = mail.put("x")
