@@ -407,6 +407,11 @@ class Watching:
         self._inbox.fail(ClosedError("the watch was closed"))
 
     @property
+    def proxied(self) -> bool:
+        """See `coord._core.backend.Watching.proxied`."""
+        return self._inbox.proxied
+
+    @property
     def silence(self) -> float | None:
         """See `coord._core.backend.Watching.silence`."""
         try:

@@ -134,6 +134,11 @@ class Watching(Protocol):
         ...
 
     @property
+    def proxied(self) -> bool:
+        """Whether the watch was confirmed by a server that ignores the client's watch IDs, like etcd's gRPC proxy."""
+        ...
+
+    @property
     def silence(self) -> float | None:
         """Seconds since the server's last message, or since the arrival of the oldest that the reader has not finished.
 

@@ -54,6 +54,7 @@ class Pager:
         self._snapshot, self._snapshot_at = Snapshot(0, ()), -math.inf
         self._follower: Follower | None = None
         self._keeps_watch, self._restart_at = False, math.inf
+        self._proxied = False
         self._expected, self._event_wait = 0, 0.0
         self._confirmed = (0, -math.inf)  # the latest claim or settlement: its revision, and when the response arrived
         self._busy_since = math.inf  # the revision at which the worker ran out of slots, if that has lasted
@@ -110,12 +111,16 @@ class Pager:
     async def _restart_if_due(self, retrier: Retrier) -> None:
         """Forget everything now and then, and with each session, because a restored store repeats revisions."""
         now = self._backend.now()
+        if self._keeps_watch and self._follower and self._follower.watch.proxied:
+            # etcd's gRPC proxy merges the watches of all workers into one, which can end silently after a compaction.
+            self._proxied, self._restart_at = True, now
         if retrier.session is self._session and now < self._restart_at:
             return
         self.close()
         self._cached, self._confirmed = None, (0, -math.inf)
-        self._keeps_watch = self._worker and await self._backend.visits_deleted_keys(deadline=now + PROBE_SECONDS)
-        self._restart_at = now + REREAD_SECONDS * (0.75 + jitter(now) / 2) if self._keeps_watch else math.inf
+        etcd_worker = self._worker and await self._backend.visits_deleted_keys(deadline=now + PROBE_SECONDS)
+        self._keeps_watch = etcd_worker and not self._proxied
+        self._restart_at = now + REREAD_SECONDS * (0.75 + jitter(now) / 2) if etcd_worker else math.inf
         self._session = retrier.session
 
     async def _fetch(self, retrier: Retrier, limit: int) -> HeadPage:

@@ -489,3 +489,12 @@ def test_the_confirmation_of_a_watch_that_etcds_proxy_shares_says_nothing_about_
     stream.on_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
     assert Txn(then=(Get(b"k", count_only=True),)) in stream.on_reply(reply(11, 0, cluster=0, created=True), 1.0)
+
+
+@pytest.mark.parametrize("echoes", [True, False])
+def test_a_server_that_chooses_the_watch_id_is_taken_for_a_proxy(echoes: bool) -> None:
+    stream = Driver()
+    stream.add(0, WatchSpec(b"k"), 0.0)
+    [create] = stream.on_open(0.0)
+    stream.on_reply(created(create.watch_id if echoes else 0, 10), 0.0)
+    assert stream.proxied is not echoes

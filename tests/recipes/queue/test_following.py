@@ -153,6 +153,19 @@ def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worke
     assert 45 <= sandbox.clock.now() - start <= 77
 
 
+def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, worker: Worker) -> None:
+    def confirm_as_proxy() -> None:
+        for watcher in worker.client.hub.watchers.values():
+            watcher.inbox.proxied = True
+
+    add_stuck_waiter(sandbox)
+    start = sandbox.clock.now()
+    worker.client.while_waiting += [confirm_as_proxy, worker.stall, lambda: worker.other.put("x")]
+    assert worker.run() == ["x"]
+    assert sandbox.clock.now() - start <= 0.75 + 1.5
+    assert not worker.client.hub.watchers
+
+
 def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sandbox, worker: Worker) -> None:
     def next_check() -> None:
         sandbox.clock.advance(0.75)
