@@ -106,6 +106,8 @@ class Pager:
         """Return a page for a caller that only checks the state of the queue. A read fetches only one job."""
         self._busy_since = math.inf
         await self._restart_if_due(retrier)
+        if self._follower and self._follower.watch.silence is None:
+            self.invalidate()  # once a token has expired, etcd's gRPC proxy may never confirm a watch
         return await self._fetch(retrier, self._head.page_size if self.watching else 1)
 
     async def _restart_if_due(self, retrier: Retrier) -> None:

@@ -496,5 +496,8 @@ def test_a_server_that_chooses_the_watch_id_is_taken_for_a_proxy(echoes: bool) -
     stream = Driver()
     stream.add(0, WatchSpec(b"k"), 0.0)
     [create] = stream.on_open(0.0)
-    stream.on_reply(created(create.watch_id if echoes else 0, 10), 0.0)
+    watch_id = create.watch_id if echoes else 0
+    stream.on_reply(created(watch_id, 10), 0.0)
     assert stream.proxied is not echoes
+    done = stream.on_reply(reply(20, watch_id, canceled=True, compact_revision=15), 0.0)
+    assert (Cancel(watch_id) in done) is not echoes, "only a proxy keeps a compacted watch"

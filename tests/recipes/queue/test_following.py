@@ -166,6 +166,15 @@ def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, wo
     assert not worker.client.hub.watchers
 
 
+def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worker: Worker) -> None:
+    add_stuck_waiter(sandbox)
+    start = sandbox.clock.now()
+    worker.client.hub.arrive = lambda: None
+    worker.client.while_waiting.append(lambda: worker.other.put("x"))
+    assert worker.run() == ["x"]
+    assert sandbox.clock.now() - start <= 1.5
+
+
 def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sandbox, worker: Worker) -> None:
     def next_check() -> None:
         sandbox.clock.advance(0.75)

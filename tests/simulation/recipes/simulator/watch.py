@@ -105,6 +105,7 @@ class SimHub:
         created = rpc_pb2.WatchResponse.FromString(watcher.stream.pop() or b"")
         # Pin a watcher without a start revision, so that it misses nothing if its stream is lost.
         watcher.next_revision = watcher.next_revision or created.header.revision + 1
+        watcher.inbox.confirm(watcher.token, watcher.next_revision - 1)
 
     def _woken(self, watcher: SimWatcher) -> None:
         if watcher.stream is not None:
