@@ -66,15 +66,18 @@ def test_views_share_as_much_time_as_other_tasks_take(monkeypatch, views: int, o
         nonlocal elapsed
         async with asyncio.timeout(PATIENCE), coord.aio.connect("memory://") as client:
             monkeypatch.setattr(client._backend, "now", lambda: began + PATIENCE + elapsed / 999)
-            held_back, take = True, Inbox.take
-            monkeypatch.setattr(Inbox, "take", lambda inbox: None if held_back else take(inbox))
+            held_back, inboxes, take = True, set[Inbox](), Inbox.take
+            monkeypatch.setattr(Inbox, "take", lambda inbox: inboxes.add(inbox) if held_back else take(inbox))
             configs = [await client.config("app/", Settings, report=False).open() for _ in range(views)]
-            for level in range(200):
+            for level in range(1, 201):
                 await client.put("app/level", str(level))
+            while sum(len(inbox._batches) for inbox in inboxes) < 200 * views:
+                await client.get("lets the events arrive")
             elapsed += 60_000
             assert configs[0].age >= 60
             held_back = False
-            await client.put("app/level", "200")
+            for inbox in inboxes:  # an event could wake one view so early that it finishes alone
+                inbox._listeners.notify()
             while any(each.current.level < 200 for each in configs):
                 before = elapsed = elapsed + others
                 await asyncio.sleep(0)

@@ -26,9 +26,9 @@ with coord.connect(url) as client:
     try:
         held.put(name + "/data", "old")
     except coord.LockLost as lost:
-        print("refused here:", lost.cause)
+        print(f"refused here: {lost.cause}")  # one write, or the warning of the loss may land in the middle
     late = client.txn().when(*held.proof).put(name + "/data", "old").commit()
-    print("done there:", late.succeeded)
+    print(f"done there: {late.succeeded}")
 """
 
 

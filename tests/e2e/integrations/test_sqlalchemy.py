@@ -37,7 +37,7 @@ for _ in sys.stdin:
             connection.execute(text("UPDATE stock SET writer = :name"), {"name": name})
         print("written")
     except coord.LockLost as error:
-        print("refused:", error)
+        print(f"refused: {error}")
 """
 
 
