@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from coord import ops
+from coord._backend.shared_leases import forget_shared_leases, shared_lease
 from coord._client import calls, server_address
 from coord._client._blocking.auth import Auth
 from coord._client._blocking.caller import Caller
@@ -44,7 +45,6 @@ from coord._core.model import (
 )
 from coord._core.ops import span
 from coord._core.process_key import PROCESSES
-from coord._core.shared_leases import forget_shared_leases, shared_lease
 from coord._core.subtasks import call_in_subtask
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread

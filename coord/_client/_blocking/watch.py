@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Self
 
-from coord._client.backend import BackendBase, Watching
+from coord._backend.backend import BackendBase, Watching
 from coord._client.watch import OnCompacted
 from coord._core import clock
 from coord._core.coroutines import run_blocking
