@@ -48,7 +48,7 @@ from coord._core.process_key import PROCESSES
 from coord._core.subtasks import call_in_subtask
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
-from coord._wire.watch import WatchSpec
+from coord._core.watch_spec import WatchSpec
 from coord.errors import LeaseNotFound, PermissionDenied, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import client_deadline
@@ -385,7 +385,7 @@ class Client(ClientBase, Recipes):
 
     @property
     def _backend(self) -> BlockingBackend:
-        """The interface that recipes use; see `coord._core.backend.Backend`.
+        """The interface that recipes use; see `coord._backend.backend.Backend`.
 
         Raises:
             ForkedError: If the embedded server runs in the parent process.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Self
 
-from coord._backend.backend import BackendBase, Watching
+from coord._backend.backend import Backend, Watching
 from coord._client.watch import OnCompacted
 from coord._core import clock
 from coord._core.coroutines import run_blocking
@@ -16,7 +16,7 @@ from coord._core.keys import EVERYTHING
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
 from coord._core.validation import check_int
-from coord._wire.watch import WatchSpec
+from coord._core.watch_spec import WatchSpec
 from coord.errors import CallTimeout, ClosedError, Compacted, UsageError, WaitTimeout
 from coord.ops import Get
 from coord.recipes._base.retry import timeout_error
@@ -32,7 +32,7 @@ class Watch(Checked):
 
     def __init__(
         self,
-        backend: BackendBase,
+        backend: Backend,
         spec: WatchSpec,
         *,
         on_compacted: OnCompacted,

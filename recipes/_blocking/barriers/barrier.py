@@ -6,7 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._backend.backend import Backend, WatchTarget
+from coord._backend.ledger import Ticket
 from coord._core.callables import check_callback, completed
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.callables import call, call_listener, check_callback, check_inline
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Timeout

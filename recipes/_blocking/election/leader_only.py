@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.callables import call
 from coord._core.coroutines import run_blocking
 from coord._core.error_groups import TRANSIENT

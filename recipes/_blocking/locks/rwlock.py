@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final, Self
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.misuse import Checked

@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.callables import check_callback, check_function
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, timeout_seconds, ttl_seconds

@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Final
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout, waits
 from coord._core.misuse import context_manager

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.callables import check_callback
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds

@@ -7,7 +7,7 @@ from contextlib import closing
 from math import inf
 from typing import Any, Self, Unpack
 
-from coord._core.backend import Backend, Declared
+from coord._backend.backend import Backend, Declared
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked

@@ -13,8 +13,9 @@ from coord._client.history.decoding import essentials, revision_of
 from coord._client.history.scope import KeyRange
 from coord._core import clock
 from coord._core.model import WatchEvent
+from coord._core.watch_spec import WatchSpec
 from coord._wire import methods, rpc_pb2
-from coord._wire.watch import WatchSpec, create_request, read_events
+from coord._wire.watch import create_request, read_events
 from coord.errors import CallTimeout, PermissionDenied, Unavailable
 
 

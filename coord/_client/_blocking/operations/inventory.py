@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from coord._backend.backend import Backend
 from coord._client import calls
 from coord._client._blocking.caller import Caller
 from coord._client.operations.inventory import (
@@ -15,7 +16,6 @@ from coord._client.operations.inventory import (
     lock_prefixes,
 )
 from coord._core import clock
-from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import prefix_end

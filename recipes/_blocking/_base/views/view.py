@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Generic, Self, TypeVar
 
-from coord._core.backend import Backend
+from coord._backend.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.waiting import Mailbox, caller
 from coord.recipes._base.client import Background
