@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from coord._client._blocking.watch import Watch
     from coord._client.auth import AsyncAuth
     from coord._client.client import AsyncClientTxn
+    from coord._client.diagnostics.findings import Finding
+    from coord._client.diagnostics.inventory import Inventory
     from coord._client.history.result import EventHistory, HistoryStart, Tenure
     from coord._client.leases.api import AsyncLeases
     from coord._client.leases.session import Session
     from coord._client.maintenance import AsyncMaintenance
-    from coord._client.operations.findings import Finding
-    from coord._client.operations.inventory import Inventory
     from coord._client.settings import Password
     from coord._client.tls import PathOrPem
     from coord._client.watch import AsyncWatch, OnCompacted
@@ -43,12 +43,12 @@ if TYPE_CHECKING:
         WatchBatch,
         WatchEvent,
     )
-    from coord.recipes._base.client import Background
     from coord.recipes._base.history.events import HistoryEvent
     from coord.recipes._base.history.processes import ProcessInfo
     from coord.recipes._base.ownership.fencing import AsyncFencedTxn
     from coord.recipes._base.ownership.guard import AsyncGuardEvent
     from coord.recipes._base.ownership.owner import OwnerInfo
+    from coord.recipes._base.recipe import Background
     from coord.recipes._base.views.members import ChangeKind
     from coord.recipes._base.views.snapshot import RangeSnapshot
     from coord.recipes._blocking._base.ownership.fencing import FencedTxn
@@ -59,22 +59,22 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.barriers.latch import Latch
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.counter import Counter
-    from coord.recipes._blocking.jobs.control import PeriodicJob
-    from coord.recipes._blocking.jobs.every import Every, ScheduledFunction
-    from coord.recipes._blocking.jobs.once import Once, OnceGuard
-    from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
-    from coord.recipes._blocking.jobs.progress import Progress, Reporter
-    from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
     from coord.recipes._blocking.locks.adoption import Adoption
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
     from coord.recipes._blocking.locks.rlock import ReentrantGuard, RLock
     from coord.recipes._blocking.locks.rwlock import ReadLock, RWLock, WriteLock
     from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
+    from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
     from coord.recipes._blocking.membership.party import Membership, Party
+    from coord.recipes._blocking.progress import Progress, Reporter
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.serving import Serving
+    from coord.recipes._blocking.scheduling.control import PeriodicJob
+    from coord.recipes._blocking.scheduling.every import Every, ScheduledFunction
+    from coord.recipes._blocking.scheduling.once import Once, OnceGuard
+    from coord.recipes._blocking.scheduling.unique import Unique, UniqueGuard
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Subscription, Topic
     from coord.recipes.barriers.barrier import AsyncBarrier
@@ -88,20 +88,6 @@ if TYPE_CHECKING:
     from coord.recipes.election.candidacy import RoleReport, RoleTransition
     from coord.recipes.election.candidates import Candidate, Leader
     from coord.recipes.election.leader_only import LeaderOnly
-    from coord.recipes.jobs.control import AsyncPeriodicJob, PeriodicJobStatus
-    from coord.recipes.jobs.every import AsyncEvery, AsyncScheduledFunction
-    from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
-    from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, ShardChange
-    from coord.recipes.jobs.progress import (
-        AsyncProgress,
-        AsyncReporter,
-        PartRun,
-        PartState,
-        ProgressPart,
-        ProgressStatus,
-    )
-    from coord.recipes.jobs.runs import JobRun, RunOutcome
-    from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph, LockState, LockWait
@@ -110,18 +96,25 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rwlock import AsyncReadLock, AsyncRWLock, AsyncWriteLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind
+    from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard, ShardChange
     from coord.recipes.membership.party import AsyncMembership, AsyncParty, PartyChange, PartyMember
+    from coord.recipes.progress import AsyncProgress, AsyncReporter, PartRun, PartState, ProgressPart, ProgressStatus
     from coord.recipes.queue.delivery import PendingJob
     from coord.recipes.queue.depth import QueueDepth
     from coord.recipes.queue.failure import JobFailure
     from coord.recipes.queue.listing import JobInfo, JobPage, JobState
-    from coord.recipes.queue.worker import AsyncWorker, Worker
+    from coord.recipes.queue.workers.worker import AsyncWorker, Worker
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import InstanceChange
     from coord.recipes.registry.drain import AsyncDrains, Drain
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.serving import AsyncServing
+    from coord.recipes.scheduling.control import AsyncPeriodicJob, PeriodicJobStatus
+    from coord.recipes.scheduling.every import AsyncEvery, AsyncScheduledFunction
+    from coord.recipes.scheduling.once import AsyncOnce, AsyncOnceGuard
+    from coord.recipes.scheduling.runs import JobRun, RunOutcome
+    from coord.recipes.scheduling.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.stm import AsyncTransaction, Isolation
     from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicMessage
 

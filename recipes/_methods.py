@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._base.client import RecipeClient
     from coord.recipes._base.ownership.guard import AsyncGuard
+    from coord.recipes._base.recipe import RecipeClient
     from coord.recipes.barriers.barrier import AsyncBarrier
     from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier
     from coord.recipes.barriers.event import AsyncEvent
@@ -32,12 +32,6 @@ if TYPE_CHECKING:
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election.election import AsyncElection
     from coord.recipes.election.leadership import AsyncLeadership
-    from coord.recipes.jobs.control import AsyncPeriodicJob
-    from coord.recipes.jobs.every import AsyncEvery
-    from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
-    from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
-    from coord.recipes.jobs.progress import AsyncProgress
-    from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
@@ -46,7 +40,9 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor
+    from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.membership.party import AsyncParty
+    from coord.recipes.progress import AsyncProgress
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob, ItemT
     from coord.recipes.queue.queue import AsyncQueue
@@ -58,6 +54,10 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
+    from coord.recipes.scheduling.control import AsyncPeriodicJob
+    from coord.recipes.scheduling.every import AsyncEvery
+    from coord.recipes.scheduling.once import AsyncOnce, AsyncOnceGuard
+    from coord.recipes.scheduling.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
@@ -230,7 +230,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.once`.
         """
-        from coord.recipes.jobs.once import AsyncOnce
+        from coord.recipes.scheduling.once import AsyncOnce
 
         return AsyncOnce(
             self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
@@ -250,7 +250,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.unique`.
         """
-        from coord.recipes.jobs.unique import AsyncUnique
+        from coord.recipes.scheduling.unique import AsyncUnique
 
         return AsyncUnique(
             self, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost
@@ -272,7 +272,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.every`.
         """
-        from coord.recipes.jobs.every import AsyncEvery
+        from coord.recipes.scheduling.every import AsyncEvery
 
         return AsyncEvery(
             self, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
@@ -283,7 +283,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.periodic_job`.
         """
-        from coord.recipes.jobs.control import AsyncPeriodicJob
+        from coord.recipes.scheduling.control import AsyncPeriodicJob
 
         return AsyncPeriodicJob(self, name)
 
@@ -301,7 +301,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.partitioner`.
         """
-        from coord.recipes.jobs.partitioner import AsyncPartitioner
+        from coord.recipes.membership.partitioner import AsyncPartitioner
 
         return AsyncPartitioner(self, name, shards, on_release=on_release, grace=grace, ttl=ttl, timeout=timeout)
 
@@ -581,7 +581,7 @@ class AsyncRecipes(Checked):
 
         See `coord.aio.progress`.
         """
-        from coord.recipes.jobs.progress import AsyncProgress
+        from coord.recipes.progress import AsyncProgress
 
         return AsyncProgress(self, job, total=total, part=part, ttl=ttl, timeout=timeout)
 

@@ -32,12 +32,6 @@ if TYPE_CHECKING:
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election.election import AsyncElection
     from coord.recipes.election.leadership import AsyncLeadership
-    from coord.recipes.jobs.control import AsyncPeriodicJob
-    from coord.recipes.jobs.every import AsyncEvery
-    from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
-    from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
-    from coord.recipes.jobs.progress import AsyncProgress
-    from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.locks.adoption import AsyncAdoption
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
@@ -46,7 +40,9 @@ if TYPE_CHECKING:
     from coord.recipes.locks.rwlock import AsyncRWLock
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor
+    from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.membership.party import AsyncParty
+    from coord.recipes.progress import AsyncProgress
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob, ItemT
     from coord.recipes.queue.queue import AsyncQueue
@@ -58,6 +54,10 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
+    from coord.recipes.scheduling.control import AsyncPeriodicJob
+    from coord.recipes.scheduling.every import AsyncEvery
+    from coord.recipes.scheduling.once import AsyncOnce, AsyncOnceGuard
+    from coord.recipes.scheduling.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
@@ -444,7 +444,7 @@ def once(
         ...                 print("migrating")
         migrating
     """
-    from coord.recipes.jobs.once import AsyncOnce
+    from coord.recipes.scheduling.once import AsyncOnce
 
     return AsyncOnce(
         default, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
@@ -491,7 +491,7 @@ def unique(
         ...     [await client.unique("sync", period="10m").run(sync) for _ in range(2)]
         ['synchronized', None]
     """
-    from coord.recipes.jobs.unique import AsyncUnique
+    from coord.recipes.scheduling.unique import AsyncUnique
 
     return AsyncUnique(default, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -538,7 +538,7 @@ def every(
         ...     await job.stop()
         True
     """
-    from coord.recipes.jobs.every import AsyncEvery
+    from coord.recipes.scheduling.every import AsyncEvery
 
     return AsyncEvery(
         default, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
@@ -562,7 +562,7 @@ def periodic_job(name: str | bytes) -> AsyncPeriodicJob:
         ...     (await cleanup.status()).paused
         True
     """
-    from coord.recipes.jobs.control import AsyncPeriodicJob
+    from coord.recipes.scheduling.control import AsyncPeriodicJob
 
     return AsyncPeriodicJob(default_or_later(), name)
 
@@ -606,7 +606,7 @@ def partitioner(
         ...         sorted(part.owned)
         [0, 1, 2, 3]
     """
-    from coord.recipes.jobs.partitioner import AsyncPartitioner
+    from coord.recipes.membership.partitioner import AsyncPartitioner
 
     return AsyncPartitioner(
         default_or_later(), name, shards, on_release=on_release, grace=grace, ttl=ttl, timeout=timeout
@@ -1231,7 +1231,7 @@ def progress(
         ...     (await client.progress("import-42").status()).percent
         100.0
     """
-    from coord.recipes.jobs.progress import AsyncProgress
+    from coord.recipes.progress import AsyncProgress
 
     return AsyncProgress(default_or_later(), job, total=total, part=part, ttl=ttl, timeout=timeout)
 

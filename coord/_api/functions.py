@@ -30,12 +30,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election.election import Election
     from coord.recipes._blocking.election.leadership import Leadership
-    from coord.recipes._blocking.jobs.control import PeriodicJob
-    from coord.recipes._blocking.jobs.every import Every
-    from coord.recipes._blocking.jobs.once import Once, OnceGuard
-    from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
-    from coord.recipes._blocking.jobs.progress import Progress
-    from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
     from coord.recipes._blocking.locks.adoption import Adoption
     from coord.recipes._blocking.locks.lock import Lock
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
@@ -43,7 +37,9 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.locks.rwlock import RWLock
     from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
+    from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
     from coord.recipes._blocking.membership.party import Party
+    from coord.recipes._blocking.progress import Progress
     from coord.recipes._blocking.queue.job import Job
     from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
@@ -51,6 +47,10 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration
     from coord.recipes._blocking.registry.serving import Serving
+    from coord.recipes._blocking.scheduling.control import PeriodicJob
+    from coord.recipes._blocking.scheduling.every import Every
+    from coord.recipes._blocking.scheduling.once import Once, OnceGuard
+    from coord.recipes._blocking.scheduling.unique import Unique, UniqueGuard
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -446,7 +446,7 @@ def once(
         ...                 print("migrating")
         migrating
     """
-    from coord.recipes._blocking.jobs.once import Once
+    from coord.recipes._blocking.scheduling.once import Once
 
     return Once(
         default, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
@@ -493,7 +493,7 @@ def unique(
         ...     [client.unique("sync", period="10m").run(sync) for _ in range(2)]
         ['synchronized', None]
     """
-    from coord.recipes._blocking.jobs.unique import Unique
+    from coord.recipes._blocking.scheduling.unique import Unique
 
     return Unique(default, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -540,7 +540,7 @@ def every(
         ...     job.stop()
         True
     """
-    from coord.recipes._blocking.jobs.every import Every
+    from coord.recipes._blocking.scheduling.every import Every
 
     return Every(
         default, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
@@ -564,7 +564,7 @@ def periodic_job(name: str | bytes) -> PeriodicJob:
         ...     (cleanup.status()).paused
         True
     """
-    from coord.recipes._blocking.jobs.control import PeriodicJob
+    from coord.recipes._blocking.scheduling.control import PeriodicJob
 
     return PeriodicJob(default_or_later(), name)
 
@@ -608,7 +608,7 @@ def partitioner(
         ...         sorted(part.owned)
         [0, 1, 2, 3]
     """
-    from coord.recipes._blocking.jobs.partitioner import Partitioner
+    from coord.recipes._blocking.membership.partitioner import Partitioner
 
     return Partitioner(default_or_later(), name, shards, on_release=on_release, grace=grace, ttl=ttl, timeout=timeout)
 
@@ -1229,7 +1229,7 @@ def progress(
         ...     (client.progress("import-42").status()).percent
         100.0
     """
-    from coord.recipes._blocking.jobs.progress import Progress
+    from coord.recipes._blocking.progress import Progress
 
     return Progress(default_or_later(), job, total=total, part=part, ttl=ttl, timeout=timeout)
 

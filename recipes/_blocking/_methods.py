@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tenacity.wait import wait_base
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._base.client import RecipeClient
+    from coord.recipes._base.recipe import RecipeClient
     from coord.recipes._blocking._base.ownership.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
@@ -31,12 +31,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election.election import Election
     from coord.recipes._blocking.election.leadership import Leadership
-    from coord.recipes._blocking.jobs.control import PeriodicJob
-    from coord.recipes._blocking.jobs.every import Every
-    from coord.recipes._blocking.jobs.once import Once, OnceGuard
-    from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
-    from coord.recipes._blocking.jobs.progress import Progress
-    from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
     from coord.recipes._blocking.locks.adoption import Adoption
     from coord.recipes._blocking.locks.lock import Lock
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
@@ -44,7 +38,9 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.locks.rwlock import RWLock
     from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
+    from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
     from coord.recipes._blocking.membership.party import Party
+    from coord.recipes._blocking.progress import Progress
     from coord.recipes._blocking.queue.job import Job
     from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
@@ -52,6 +48,10 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration
     from coord.recipes._blocking.registry.serving import Serving
+    from coord.recipes._blocking.scheduling.control import PeriodicJob
+    from coord.recipes._blocking.scheduling.every import Every
+    from coord.recipes._blocking.scheduling.once import Once, OnceGuard
+    from coord.recipes._blocking.scheduling.unique import Unique, UniqueGuard
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -232,7 +232,7 @@ class Recipes(Checked):
 
         See `coord.once`.
         """
-        from coord.recipes._blocking.jobs.once import Once
+        from coord.recipes._blocking.scheduling.once import Once
 
         return Once(
             self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, on_conflict=on_conflict, on_lost=on_lost
@@ -252,7 +252,7 @@ class Recipes(Checked):
 
         See `coord.unique`.
         """
-        from coord.recipes._blocking.jobs.unique import Unique
+        from coord.recipes._blocking.scheduling.unique import Unique
 
         return Unique(self, name, period=period, on_conflict=on_conflict, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -272,7 +272,7 @@ class Recipes(Checked):
 
         See `coord.every`.
         """
-        from coord.recipes._blocking.jobs.every import Every
+        from coord.recipes._blocking.scheduling.every import Every
 
         return Every(
             self, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
@@ -283,7 +283,7 @@ class Recipes(Checked):
 
         See `coord.periodic_job`.
         """
-        from coord.recipes._blocking.jobs.control import PeriodicJob
+        from coord.recipes._blocking.scheduling.control import PeriodicJob
 
         return PeriodicJob(self, name)
 
@@ -301,7 +301,7 @@ class Recipes(Checked):
 
         See `coord.partitioner`.
         """
-        from coord.recipes._blocking.jobs.partitioner import Partitioner
+        from coord.recipes._blocking.membership.partitioner import Partitioner
 
         return Partitioner(self, name, shards, on_release=on_release, grace=grace, ttl=ttl, timeout=timeout)
 
@@ -575,7 +575,7 @@ class Recipes(Checked):
 
         See `coord.progress`.
         """
-        from coord.recipes._blocking.jobs.progress import Progress
+        from coord.recipes._blocking.progress import Progress
 
         return Progress(self, job, total=total, part=part, ttl=ttl, timeout=timeout)
 

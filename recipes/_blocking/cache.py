@@ -12,7 +12,7 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
 from coord._core.waiting import Mailbox
 from coord.errors import WaitTimeout
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes._blocking._base.views.view import LiveView

@@ -11,7 +11,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
+from coord.recipes._base.recipe import Named, PerBackend, RecipeClient
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 
 

@@ -12,9 +12,9 @@ from coord._core.durations import Duration, Timeout, at_least_zero, seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
 from coord.errors import UsageError
-from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.exactly_once.change_log import SECOND
-from coord.recipes._base.waiting import acquire_options
+from coord.recipes._base.recipe import Named, PerBackend, RecipeClient
+from coord.recipes._base.timeouts import acquire_options
 from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket, _clients
 
 

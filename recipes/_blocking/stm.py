@@ -14,7 +14,7 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes.stm import Attempt, Isolation, Result, TransactionRunner, _random, isolation_level
 
 

@@ -14,8 +14,8 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ClosedError, ClusterReset, UsageError, WaitTimeout
-from coord.recipes._base.client import client_deadline
-from coord.recipes._base.waiting import wait_limit
+from coord.recipes._base.recipe import client_deadline
+from coord.recipes._base.timeouts import wait_limit
 from coord.recipes.topic import Publisher, Reader, TopicMessage
 
 

@@ -83,6 +83,6 @@ def test_runs_with_too_few_failures_are_rejected() -> None:
 
 def test_modules_are_selected_by_their_imports() -> None:
     folder = ROOT / "tests/conformance"
-    assert is_about_recipes(folder / "test_lock.py")
-    assert not is_about_recipes(folder / "test_kv_put.py")
-    assert not is_about_recipes(folder / "test_client_failures.py")
+    assert is_about_recipes(folder / "recipes/test_lock.py")
+    assert not is_about_recipes(folder / "protocol/test_kv_put.py")
+    assert not is_about_recipes(folder / "client/test_client_failures.py")

@@ -25,7 +25,6 @@ from coord._client.settings import Password, connection_settings
 from coord._client.tls import Tls
 from coord._client.watch import OnCompacted
 from coord._core import fork
-from coord._core.builder import TxnBuilder
 from coord._core.callables import call_listener, check_callback, check_inline
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
@@ -46,20 +45,21 @@ from coord._core.model import (
 from coord._core.ops import span
 from coord._core.process_key import PROCESSES
 from coord._core.subtasks import call_in_subtask
+from coord._core.txn_builder import TxnBuilder
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._core.watch_spec import WatchSpec
 from coord.errors import LeaseNotFound, PermissionDenied, UsageError
 from coord.ops import Get, Order, Target
-from coord.recipes._base.client import client_deadline
+from coord.recipes._base.recipe import client_deadline
 from coord.recipes._blocking._methods import Recipes
 
 if TYPE_CHECKING:
+    from coord._client.diagnostics.findings import Finding
+if TYPE_CHECKING:
+    from coord._client.diagnostics.inventory import Inventory
+if TYPE_CHECKING:
     from coord._client.history.result import EventHistory
-if TYPE_CHECKING:
-    from coord._client.operations.findings import Finding
-if TYPE_CHECKING:
-    from coord._client.operations.inventory import Inventory
 if TYPE_CHECKING:
     from coord.recipes._base.history.processes import ProcessInfo
 if TYPE_CHECKING:
@@ -553,7 +553,7 @@ class Client(ClientBase, Recipes):
         Raises:
             RequestError, ClusterReset, ClosedError: If the request fails.
         """
-        from coord._client._blocking.operations.inventory import read_inventory
+        from coord._client._blocking.diagnostics.inventory import read_inventory
 
         return read_inventory(self._caller, self._backend, timeout, find_locks=locks)
 
@@ -575,7 +575,7 @@ class Client(ClientBase, Recipes):
         Raises:
             ClusterReset, ClosedError: If the cluster was replaced, or the client is closed.
         """
-        from coord._client._blocking.operations.doctor import Doctor
+        from coord._client._blocking.diagnostics.doctor import Doctor
 
         return Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(lock_graph, hashes)
 

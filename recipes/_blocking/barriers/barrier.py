@@ -15,11 +15,11 @@ from coord._core.model import DEFAULT, EventKind, WatchEvent
 from coord._core.validation import check_int
 from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
-from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.keys import all_of, own_range
 from coord.recipes._base.ownership.wait_queue import Waiter
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes._base.timeouts import WaitLimit, wait_limit
 from coord.recipes.barriers.barrier import (
     BROKEN,
     LEAVE_SECONDS,

@@ -9,7 +9,7 @@ from typing import Literal, Self
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, at_least_zero, timeout_seconds
 from coord.errors import NotOwner, UsageError
-from coord.recipes._base.waiting import wait_on
+from coord.recipes._base.timeouts import wait_on
 from coord.recipes.barriers.double_barrier import DoubleBarrierBase
 
 

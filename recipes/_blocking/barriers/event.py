@@ -9,9 +9,9 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.errors import WaitTimeout
-from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.waiting import wait_on
+from coord.recipes._base.recipe import Named, RecipeClient
+from coord.recipes._base.timeouts import wait_on
 from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key
 
 

@@ -9,8 +9,8 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.waiting import wait_on
+from coord.recipes._base.recipe import Named, RecipeClient
+from coord.recipes._base.timeouts import wait_on
 from coord.recipes.barriers.latch import MAX_COUNT, StoredLatch
 
 

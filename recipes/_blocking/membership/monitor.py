@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.names import check_text
+from coord.recipes._base.recipe import Named, RecipeClient
 from coord.recipes._blocking._base.views.mirror import follow
 from coord.recipes.membership.monitor import MonitorEvent, MonitorMirror
 

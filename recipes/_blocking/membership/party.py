@@ -14,8 +14,8 @@ from coord._core.model import DEFAULT
 from coord._core.ownership_log import KeyLabel
 from coord._core.validation import check_int
 from coord.errors import WaitTimeout
-from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.waiting import wait_limit
+from coord.recipes._base.recipe import RecipeClient
+from coord.recipes._base.timeouts import wait_limit
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes._blocking._base.views.view import LiveView
 from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror, new_member, party_prefix

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.history.actions import record_action
+from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.admin import revive_batch
 from coord.recipes.queue.batch import MAX_BATCH

@@ -17,8 +17,8 @@ from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox, in_thread
 from coord.errors import NoInstances
-from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.names import check_text_mapping
+from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes._base.views.members import by_age
 from coord.recipes._base.views.state_file import StateFile
 from coord.recipes._base.views.view import FollowTask

@@ -14,11 +14,11 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.history.actions import record_action, with_user
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.names import check_text
 from coord.recipes._base.ownership.owner import describe_caller, parse_owner
+from coord.recipes._base.recipe import Named, RecipeClient
 from coord.recipes.registry.drain import DRAINS, Drain, parse_drain
 from coord.recipes.registry.instance import Instance, parse_instance, service_prefix
 

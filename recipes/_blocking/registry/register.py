@@ -16,7 +16,7 @@ from coord._core.model import DEFAULT
 from coord._core.ownership_log import KeyLabel
 from coord.errors import ClosedError, UsageError
 from coord.ops import Get
-from coord.recipes._base.client import Background, RecipeClient
+from coord.recipes._base.recipe import Background, RecipeClient
 from coord.recipes._base.retry import Retrier
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes.registry.health import HealthChecker, make_check

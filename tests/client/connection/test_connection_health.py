@@ -17,7 +17,7 @@ from coord._client.client import AsyncClient
 from coord._client.connection.health import SUSPENDED_SECONDS, HealthMonitor
 from coord._core.model import ConnectionState, Health
 from coord.errors import CoordError, LeaseLost, LocalServerError, Unavailable
-from tests.client.leases.keeper_driver import ManualDriver
+from tests.backend.keeper_driver import ManualDriver
 
 NEW, CONNECTED, SUSPENDED, LOST, RECONNECTED = ConnectionState
 

@@ -14,7 +14,7 @@ from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
 from coord.errors import PermissionDenied
-from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.recipe import RecipeClient
 
 
 class Leases(Checked):

@@ -16,10 +16,10 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.waiting import caller
 from coord.errors import NotOwner
-from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.keys import check_unreserved
 from coord.recipes._base.names import CallName, encode_name
 from coord.recipes._base.ownership.contended import Guards
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.guard import Guard
 
 A = TypeVar("A", bound=Guard)

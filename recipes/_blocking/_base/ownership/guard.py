@@ -14,8 +14,8 @@ from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seco
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
 from coord._core.waiting import Mailbox, in_thread
-from coord.recipes._base.client import call_deadline
 from coord.recipes._base.ownership.guard import BlockGuard, GuardBase, P, T
+from coord.recipes._base.recipe import call_deadline
 from coord.recipes._blocking._base.ownership.fencing import FencedTxn
 
 

@@ -10,7 +10,7 @@ from typing import Generic, Self, TypeVar
 from coord._backend.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.waiting import Mailbox, caller
-from coord.recipes._base.client import Background
+from coord.recipes._base.recipe import Background
 from coord.recipes._base.views.view import C, FollowTask, LiveViewBase, M, reopen_after_fork
 
 B = TypeVar("B", Mailbox, Mailbox)

@@ -1,1 +1,0 @@
-"""Jobs that run once, exclusively, periodically or in shards."""

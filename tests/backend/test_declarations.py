@@ -1,0 +1,424 @@
+"""Declared keys are written under a live lease, rewritten if it is lost, and deleted when withdrawn."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coord._backend.declarations import Declaration, Stage
+from coord._backend.requests import SERVER_REQUEST_TIMEOUT
+from coord._core.log_queue import log_queue
+from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
+from coord.errors import (
+    ClosedError,
+    LeaseNotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    SpaceExceeded,
+    Unavailable,
+)
+from coord.ops import Attribute, Delete, Put
+from tests.backend.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
+from tests.support.waiting import PATIENCE
+
+
+def grant_lease(driver: ManualDriver) -> int:
+    request = driver.take(Grant)
+    driver.answer(request, LeaseGrant(request.lease, request.ttl))
+    lease: int = request.lease
+    return lease
+
+
+def next_put(driver: ManualDriver) -> tuple[Commit, Put]:
+    commit = driver.take(Commit)
+    op: Any = commit.txn.then[0]
+    assert isinstance(op, Put)
+    return commit, op
+
+
+def stored_declaration(driver: ManualDriver, value: bytes = b"1") -> Declaration:
+    declaration = driver.keeper.declare(b"k", value, 10)
+    grant_lease(driver)
+    commit, _ = next_put(driver)
+    driver.answer(commit, DONE)
+    return declaration
+
+
+def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
+    driver = ManualDriver()
+    session = driver.session(10)
+    driver.keeper.declare(b"k", b"1", 10)
+    commit, _ = next_put(driver)
+    driver.answer(commit, error=LeaseNotFound("gone"))
+    assert session.cause == "expired"
+    fresh = grant_lease(driver)
+    assert next_put(driver)[1].lease == fresh
+
+
+def test_failed_puts_are_repeated() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    grant_lease(driver)
+    for error in (Unavailable("down"), SpaceExceeded("full", code=8, text="full")):
+        driver.answer(next_put(driver)[0], error=error)
+        assert declaration.error is None
+        driver.clock.advance(1)
+    driver.answer(next_put(driver)[0], DONE)
+    assert declaration.lease is not None
+
+
+FULL = SpaceExceeded("full", code=8, text="full")
+
+
+def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise there would be no indication of why an instance is no longer registered."""
+    caplog.set_level("INFO", "coord.ownership")
+    driver = ManualDriver()
+    stored_declaration(driver)
+    driver.clock.advance(30)
+    driver.poll()
+    for _ in range(5):
+        driver.answer(driver.take(Grant), error=FULL)
+        driver.clock.advance(2)
+    grant_lease(driver)
+    driver.answer(next_put(driver)[0], error=FULL)
+    driver.clock.advance(2)
+    driver.answer(next_put(driver)[0], DONE)
+    log_queue.flush(PATIENCE)
+    assert [record.getMessage() for record in caplog.records] == [
+        "the key b'k' is missing from the store: full",
+        "the key b'k' has been restored",
+    ]
+
+
+def test_refused_grants_are_repeated_with_pauses() -> None:
+    """Regression: without backoff, a single registration with an outdated password saturated an etcd server."""
+    driver = ManualDriver()
+    driver.keeper.declare(b"k", b"1", 10)
+    begun = driver.clock.now()
+    for _ in range(20):
+        driver.answer(driver.take(Grant), error=PermissionDenied("no", code=7, text="no"))
+        driver.clock.advance(max(0.0, driver.due_in() or 0.0))
+    assert 10 < driver.clock.now() - begun <= 20
+
+
+def test_a_refused_grant_is_reported_to_callers_and_repeated_for_a_declared_key() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    reported: list[object] = []
+    driver.poll()
+    driver.keeper.request_session(10, reported.append)
+    refusal = PermissionDenied("no", code=7, text="no")
+    driver.answer(driver.take(Grant), error=refusal)
+    assert reported == [refusal]
+    assert driver.keeper.last_error(10) is refusal
+    driver.clock.advance(1)
+    lease = grant_lease(driver)
+    driver.answer(next_put(driver)[0], DONE)
+    assert declaration.lease == lease
+    assert reported == [refusal]
+
+
+def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arrive() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"old", 10)
+    grant_lease(driver)
+    lost, _ = next_put(driver)
+    driver.answer(lost, error=OutcomeUnknown("lost"))
+    declaration.update(b"new")
+    driver.answer(next_put(driver)[0], DONE)
+    assert declaration.lease is not None
+    seen: list[Put] = []
+    while driver.clock.now() < lost.deadline + SERVER_REQUEST_TIMEOUT + 1:
+        for request in driver.poll():
+            driver.requests.remove(request)
+            if isinstance(request, Renew):
+                driver.answer(request, 10)
+            elif isinstance(request, Commit) and request.txn.writes:
+                op: Any = request.txn.then[0]
+                seen.append(op)
+                assert request.sent >= lost.deadline + SERVER_REQUEST_TIMEOUT
+                driver.answer(request, DONE)
+        due = driver.due_in()
+        assert due is not None
+        driver.clock.advance(max(0.0, due))
+    assert [put.value for put in seen] == [b"new"]
+
+
+def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    reported: list[Any] = []
+    declaration.subscribe(lambda: reported.append(declaration.error))
+    grant_lease(driver)
+    driver.answer(next_put(driver)[0], error=PermissionDenied("no", code=7, text="no"))
+    assert isinstance(declaration.error, PermissionDenied)
+    assert isinstance(reported[-1], PermissionDenied)
+    driver.clock.advance(3)
+    assert not driver.poll()
+    declaration.update(b"2")
+    assert declaration.error is None
+    assert next_put(driver)[1].value == b"2"
+
+
+def test_withdrawing_deletes_only_our_own_key() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    lease = declaration.lease
+    declaration.withdraw()
+    declaration.withdraw()
+    commit = driver.take(Commit)
+    compare = commit.txn.compares[0]
+    assert (compare.key, compare.attribute, compare.operand) == (b"k", Attribute.LEASE, lease)
+    assert commit.txn.then == (Delete(b"k"),)
+    driver.answer(commit, error=Unavailable("down"))
+    assert declaration.stage is Stage.WITHDRAWN
+    driver.clock.advance(1)
+    driver.answer(driver.take(Commit), DONE)
+    assert declaration.stage is Stage.ENDED
+    with pytest.raises(ClosedError):
+        declaration.update(b"2")
+    driver.clock.advance(1)
+    assert not driver.poll()
+
+
+def test_withdrawing_a_key_that_was_never_put_ends_immediately() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration.withdraw()
+    driver.poll()
+    assert declaration.stage is Stage.ENDED
+
+
+def test_the_deletion_is_repeated_after_an_unanswered_put() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    grant_lease(driver)
+    lost, _ = next_put(driver)
+    driver.answer(lost, error=OutcomeUnknown("lost"))
+    declaration.withdraw()
+    driver.answer(driver.take(Commit), DONE)
+    assert declaration.stage is Stage.WITHDRAWN
+    while declaration.stage is not Stage.ENDED:
+        for request in driver.poll():
+            driver.requests.remove(request)
+            if isinstance(request, Commit):
+                assert request.sent >= lost.deadline + SERVER_REQUEST_TIMEOUT
+            driver.answer(request, DONE if isinstance(request, Commit) else 10)
+        due = driver.due_in()
+        driver.clock.advance(max(0.0, due or 0.0))
+
+
+def test_closing_ends_declarations_and_revokes() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    reported: list[Stage] = []
+    declaration.subscribe(lambda: reported.append(declaration.stage))
+    driver.keeper.close(driver.clock.now() + 1)
+    assert declaration.stage is Stage.ENDED
+    assert isinstance(declaration.error, ClosedError)
+    assert reported == [Stage.ENDED]
+    driver.answer(driver.take(Revoke))
+    assert driver.keeper.closed
+    with pytest.raises(ClosedError):
+        driver.keeper.declare(b"k", b"1", 10)
+
+
+def test_only_one_request_is_in_flight() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"old", 10)
+    grant_lease(driver)
+    first, _ = next_put(driver)
+    declaration.update(b"new")
+    assert not driver.poll(), "with two puts in flight, the older one might be executed last"
+    driver.answer(first, DONE)
+    second, put = next_put(driver)
+    assert put.value == b"new"
+    declaration.withdraw()
+    assert not driver.poll(), "the put might be executed after the deletion"
+    driver.answer(second, DONE)
+    driver.answer(driver.take(Commit), DONE)
+    assert declaration.stage is Stage.ENDED
+
+
+def test_the_additional_put_is_repeated_if_it_fails() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"old", 60)
+    grant_lease(driver)
+    lost, _ = next_put(driver)
+    driver.answer(lost, error=OutcomeUnknown("lost"))
+    driver.clock.advance(1)
+    driver.answer(next_put(driver)[0], DONE)
+    driver.clock.move_to(lost.deadline + SERVER_REQUEST_TIMEOUT)
+    driver.answer(next_put(driver)[0], error=Unavailable("down"))
+    assert declaration.lease is not None
+    driver.clock.advance(1)
+    driver.answer(next_put(driver)[0], DONE)
+    driver.clock.advance(1)
+    assert not driver.poll()
+
+
+def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None:
+    driver = ManualDriver()
+    stored_declaration(driver).withdraw()
+    deletion = driver.take(Commit)
+    fresh = driver.keeper.declare(b"k", b"2", 60)
+    grant_lease(driver)
+    assert not driver.poll(), "the deletion in flight might be executed after the put"
+    driver.answer(deletion, error=OutcomeUnknown("lost"))
+    commit, put = next_put(driver)
+    assert put.value == b"2"
+    driver.answer(commit, DONE)
+    assert fresh.lease is not None
+    driver.clock.advance(20)
+    assert not [request for request in driver.poll() if isinstance(request, Commit)]
+    meant = deletion.txn.compares[1]
+    assert (meant.key, meant.attribute, meant.operand) == (b"k", Attribute.MOD, DONE.header.revision + 1), (
+        "a deletion that arrives late finds a later revision"
+    )
+
+
+def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", 10)
+    lease = grant_lease(driver)
+    driver.answer(next_put(driver)[0], error=OutcomeUnknown("lost"))
+    declaration.withdraw()
+    found = KeyValue(b"k", mod_revision=9, lease=lease)
+    driver.answer(driver.take(Commit), TxnResult(Header(revision=9), False, (RangeResult(Header(), (found,)),)))
+    second = driver.take(Commit)
+    assert second.txn.compares[1].operand == 10
+    assert declaration.stage is Stage.WITHDRAWN
+
+
+def test_a_key_declared_again_before_its_deletion_was_sent_is_overwritten() -> None:
+    driver = ManualDriver()
+    stored_declaration(driver).withdraw()
+    driver.keeper.declare(b"k", b"2", 10)
+    assert next_put(driver)[1].value == b"2"
+
+
+def test_a_deletion_that_is_refused_permanently_is_not_repeated() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    declaration.withdraw()
+    driver.answer(driver.take(Commit), error=PermissionDenied("no", code=7, text="no"))
+    assert declaration.stage is Stage.ENDED
+
+
+def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    driver.clock.advance(5)
+    driver.answer(driver.take(Renew), 0)
+    asked = driver.take(Grant)
+    declaration.update(b"2")
+    driver.poll()
+    due = driver.due_in()
+    assert due is None or due > 0
+    driver.answer(asked, LeaseGrant(asked.lease, asked.ttl))
+    assert next_put(driver)[1].value == b"2"
+
+
+def key_found(value: bytes, lease: int, revision: int) -> TxnResult:
+    item = KeyValue(b"k", value, mod_revision=revision, lease=lease)
+    return TxnResult(Header(revision=revision), False, (RangeResult(Header(), (item,)),))
+
+
+def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    lease = declaration.lease
+    assert lease is not None
+    declaration.withdraw(b"bye")
+    driver.answer(driver.take(Commit), error=OutcomeUnknown("lost"))
+    driver.clock.advance(1)
+    again, put = next_put(driver)
+    assert put.value == b"bye"
+    driver.answer(again, key_found(b"bye", lease, 8))
+    deletion = driver.take(Commit)
+    assert isinstance(deletion.txn.then[0], Delete)
+    assert deletion.txn.compares[1].operand == 9, "the first put was executed"
+    driver.answer(deletion, DONE)
+    assert declaration.stage is Stage.ENDED
+
+
+def test_a_final_value_that_was_overwritten_is_put_again() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    lease = declaration.lease
+    assert lease is not None
+    declaration.withdraw(b"bye")
+    driver.answer(next_put(driver)[0], DONE)
+    driver.answer(driver.take(Commit), key_found(b"late update", lease, 9))
+    again, put = next_put(driver)
+    assert put.value == b"bye"
+    driver.answer(again, key_found(b"a later one", lease, 11))
+    assert next_put(driver)[1].value == b"bye", "the key has another value again"
+
+
+@pytest.mark.parametrize("error", [LeaseNotFound("gone", code=5, text="gone"), PermissionDenied("no", code=7, text="")])
+def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: Exception) -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    declaration.withdraw(b"bye")
+    final_value, _ = next_put(driver)
+    driver.keeper.on_done(final_value, None, error, driver.clock.now())  # type: ignore[arg-type]  # both are CoordErrors
+    assert isinstance(driver.take(Commit).txn.then[0], Delete)
+
+
+def test_closing_waits_for_final_values() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    declaration.withdraw(b"bye")
+    final_value, _ = next_put(driver)
+    driver.keeper.close(driver.clock.now() + 1)
+    assert not driver.poll(), "nothing is revoked yet"
+    driver.answer(final_value, DONE)
+    assert declaration.stage is Stage.ENDED
+    driver.answer(driver.take(Revoke), None)
+    assert driver.keeper.closed
+
+
+def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
+    driver = ManualDriver()
+    declaration = stored_declaration(driver)
+    declaration.withdraw(b"bye")
+    final_value, _ = next_put(driver)
+    driver.keeper.close(driver.clock.now() + 1)
+    driver.answer(final_value, error=Unavailable("down"))
+    assert not driver.keeper.closed
+    assert driver.due_in() == pytest.approx(0.1), "the final_value is put again"
+    driver.clock.advance(0.5)
+    driver.answer(driver.take(Revoke), None)
+    assert driver.keeper.closed
+    assert declaration.stage is Stage.ENDED
+
+
+def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"0", 10, 2.0)
+    grant_lease(driver)
+    driver.answer(next_put(driver)[0], DONE)
+    wakes = driver.wakes
+    for number in range(1000):
+        declaration.update(b"%d" % number)
+    assert driver.wakes == wakes + 1, "many updates wake the keeper once"
+    assert not driver.poll()
+    assert driver.due_in() == 2.0
+    driver.clock.advance(2.0)
+    commit, put = next_put(driver)
+    assert put.value == b"999"
+    declaration.update(b"last")
+    driver.answer(commit, DONE)
+    assert declaration.lease is None, "the last value is not stored yet"
+    assert not driver.poll()
+    driver.clock.advance(2.0)
+    commit, put = next_put(driver)
+    assert put.value == b"last"
+    driver.answer(commit, DONE)
+    assert declaration.lease is not None
+    driver.clock.advance(0.1)
+    declaration.withdraw(b"bye")
+    assert next_put(driver)[1].value == b"bye", "a final_value does not wait"

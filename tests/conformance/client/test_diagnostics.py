@@ -1,0 +1,226 @@
+"""Drains, job control, queue maintenance, the inventory and the doctor, on every server."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+import coord
+from coord._client._blocking.diagnostics import inventory as blocking_inventory
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, until
+
+
+def picks(view) -> set[str]:
+    return {view.pick().address for _ in range(4)}
+
+
+def problems(client: coord.Client) -> set[tuple[str, str, str]]:
+    """Return the findings about recipes. Server findings depend on the release and on machine load."""
+    return {
+        (each.check, each.kind, each.name)
+        for each in client.doctor(timeout=PATIENCE)
+        if each.kind not in ("cluster", "endpoint")
+    }
+
+
+def test_a_drain_survives_registration_with_a_new_id(client: coord.Client) -> None:
+    drains = client.drains("orders")
+    with client.register("orders", "a:1"), client.register("mail", "b:1"), client.discover("orders") as view:
+        with client.register("orders", "b:1") as first:
+            drain = drains.add(first.instance.id, reason="update")
+            until(lambda: any(each.drained for each in view.instances), "the view has seen the drain")
+            assert picks(view) == {"a:1"}
+        with client.register("orders", "b:1") as second:
+            until(lambda: second.instance.id in [each.id for each in view.instances], "it has registered again")
+            assert picks(view) == {"a:1"}
+            assert [(each.service, each.address) for each in client.instances() if each.drained] == [("orders", "b:1")]
+            assert drains.list() == [drain]
+            assert not drains.remove()
+            assert drains.remove(second.instance.id)
+            until(lambda: picks(view) == {"a:1", "b:1"}, "it receives requests again")
+
+
+def test_a_drain_of_a_service_expires(client: coord.Client) -> None:
+    with client.register("orders", "a:1"), client.discover("orders") as view:
+        client.drains("orders").add(reason="migration", duration="1h")
+        until(lambda: view.instances[0].drained, "the view has seen the drain")
+        with pytest.raises(coord.NoInstances):
+            view.pick()
+        assert problems(client) == {("availability", "service", "orders")}
+        (item,) = client.range("coord/services/orders/!drain/", prefix=True).items
+        assert client.lease.time_to_live(item.lease).granted == 3600
+        client.lease.revoke(item.lease)
+        assert view.pick(timeout=PATIENCE).address == "a:1"
+
+
+def test_a_paused_job_runs_only_on_request(client: coord.Client, other: coord.Client) -> None:
+    runs: queue.Queue[None] = queue.Queue()
+    job = other.periodic_job("cleanup")
+    job.pause()
+    client.every("20ms", name="cleanup").start(lambda: runs.put(None))
+    until(lambda: job.status().schedule == "0.02 s", "the job has a leader")
+    for expected in (1, 2):
+        job.run_now()
+        runs.get(timeout=PATIENCE)
+        status = job.status()
+        assert (len(status.runs), status.paused, status.run_requested, status.next_run) == (expected, True, False, None)
+    job.resume()
+    for _ in range(3):
+        runs.get(timeout=PATIENCE)
+
+
+def test_no_run_starts_after_a_pause_that_the_leader_has_not_seen(client: coord.Client, monkeypatch) -> None:
+    job, read, reads = client.periodic_job("cleanup"), type(client._backend).range, []
+
+    async def read_then_pause(backend, request, *, deadline):
+        result = await read(backend, request, deadline=deadline)
+        if request.key.endswith(b"/control/"):
+            job.pause()
+            reads.append(len(job.status().runs))
+        return result
+
+    client.put("coord/every/cleanup/runs/0000000000000001", "a run long ago, so the next one is due")
+    monkeypatch.setattr(type(client._backend), "range", read_then_pause)
+    client.every("1d", name="cleanup").start(lambda: None)
+    until(lambda: len(reads) > 1, "the leader has tried to start a run")
+    assert reads[1] == 0
+
+
+def test_run_now_keeps_the_schedule_and_failures_are_reported(client: coord.Client) -> None:
+    job = client.periodic_job("report")
+    running = client.every("0 3 1 1 *", name="report", timezone="Europe/Berlin").start(lambda: 1 / 0)
+    next_run = until(lambda: job.status().next_run, "the job has a leader")
+    assert next_run % 86400 == 2 * 3600
+    assert problems(client) == set()
+    job.run_now()
+    until(lambda: any("ZeroDivisionError" in run.error for run in job.status().runs), "the run has failed")
+    assert job.status().next_run == next_run
+    assert problems(client) == {("periodic-job", "job", "report")}
+    running.stop()
+    assert job.status().processes == ()
+
+
+@pytest.mark.parametrize(("schedule", "stuck"), [("20ms", True), ("1d", False)])
+def test_a_run_that_outlasts_its_interval_is_reported(client: coord.Client, schedule: str, stuck: bool) -> None:
+    job, release = client.periodic_job("restock"), threading.Event()
+    job.run_now()
+    client.every(schedule, name="restock").start(lambda: release.wait(PATIENCE))
+    try:
+        until(lambda: (status := job.status()).runs and status.overrun == stuck, "the job is running")
+        assert problems(client) == ({("periodic-job", "job", "restock")} if stuck else set())
+        job.pause()
+    finally:
+        release.set()
+    until(lambda: problems(client) == {("paused", "job", "restock")}, "the run has ended")
+
+
+def test_purge_keeps_jobs_in_progress(client: coord.Client) -> None:
+    mail = client.queue("mail", max_attempts=1)
+    ids = [mail.put(number, task=f"task {number}", delay=3600 * (number > 37)) for number in range(40)]
+    mail.take().nack()
+    with mail.take() as job:
+        assert [(each.id, each.value, each.lease) for each in mail.in_progress()] == [(ids[1], b"1", job.lease)]
+        assert problems(client) == {("dead-jobs", "queue", "mail")}
+        assert mail.purge() == 38
+        assert (mail.depth().total, mail.depth().dead) == (1, 1)
+        assert mail.purge(dead=True) == 1
+    assert not client.range("coord/queues/mail/jobs/", prefix=True).items
+    assert not client.range("coord/queues/mail/tasks/", prefix=True).items
+    mail.put("next")
+    with mail.take(timeout=PATIENCE) as job:
+        assert job.item == "next"
+
+
+def test_jobs_without_a_consumer_are_reported(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    mail, backlog = client.queue("mail"), {("backlog", "queue", "mail")}
+    monkeypatch.setattr("coord._client._blocking.diagnostics.doctor.BACKLOG_SECONDS", 3600)
+    mail.put_many(["a", "b"])
+    assert problems(client) == set()
+    monkeypatch.setattr("coord._client._blocking.diagnostics.doctor.BACKLOG_SECONDS", 0)
+    assert problems(client) == backlog
+    with mail.take():
+        assert problems(client) == set()
+    mail.pause()
+    assert problems(client) == {("paused", "queue", "mail")}
+    mail.purge()
+    mail.resume()
+    mail.put("later", delay="1h")
+    assert problems(client) == set()
+    mail.put("due", delay=0.001)
+    until(lambda: problems(client) == backlog, "the due job is reported")
+
+
+def test_doctor_names_the_namespaces_within_its_own(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def found() -> list[str]:
+        return [each.name for each in client.doctor(timeout=PATIENCE) if each.check == "namespace"]
+
+    own = client.namespace.decode()
+    for namespace in (own + "billing/", own + "shop-", own[:-1] + "~outside/"):
+        with coord.connect(client.endpoints, namespace=namespace) as other:
+            other.queue("mail").put_many(range(10))
+    client.put("etc/coord/app/level", "not a namespace")
+    monkeypatch.setattr("coord._client.diagnostics.namespaces.PAGE", 1)
+    monkeypatch.setattr("coord._client._blocking.diagnostics.doctor.MAX_SCANNED_KEYS", 5)
+    assert found() == [own + "billing/", own + "shop-"]
+    monkeypatch.setattr("coord._client._blocking.diagnostics.doctor.MAX_SCANNED_KEYS", 1)
+    assert found() == [own + "billing/", ""], "the search is reported as incomplete"
+
+
+@pytest.mark.parametrize("large", [False, True])
+def test_inventory(client: coord.Client, large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord._client.diagnostics.inventory.PAGE", 2)
+    client.put("users/12", "looks like a waiter")
+    for name in ("mail", "mail/eu", "mail-2"):
+        client.queue(name).put(1)
+    client.periodic_job("cleanup").pause()
+    client.config("/app/").update_stored({"debug": "true"})
+    if large:
+        monkeypatch.setattr(blocking_inventory, "MAX_SCANNED_KEYS", 0)
+    with ExitStack() as stack:
+        for held in (
+            client.lock("/a"),
+            client.lock("z"),
+            client.semaphore("pool", 2),
+            client.register("orders", "a:1"),
+        ):
+            stack.enter_context(held)
+        stack.enter_context(client.election("default").campaign())
+        stack.enter_context(client.election("valued").campaign("a:1"))
+        found = client.inventory()
+        assert (found.locks, found.elections, found.complete) == (("/a", "pool", "z"), ("default", "valued"), True)
+        assert (found.services, found.jobs, found.configs) == (("orders",), ("cleanup",), ("/app/",))
+        assert found.queues == ("mail", "mail-2", "mail/eu")
+        assert found.prefixes["elections"] == (b"default/", b"valued/")
+        monkeypatch.setattr(blocking_inventory, "LEASE_SEARCH_SECONDS", -1)
+        assert (client.inventory().complete, "/a" in client.inventory().locks) == (not large, not large)
+
+
+def test_doctor_finds_a_deadlock(client: coord.Client, other: coord.Client) -> None:
+    for owner, name, host in ((client, "a", "x"), (other, "b", "y"), (client, "b", "x"), (other, "a", "y")):
+        lease = owner.session().lease
+        owner.put(f"{name}/{lease:x}", f'{{"host":"{host}","client":"1"}}', lease=lease)
+    assert problems(client) == {("deadlock", "lock", "b")}
+
+
+def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
+    async def main() -> None:
+        async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
+            ran = asyncio.Event()
+
+            async def work() -> None:
+                ran.set()
+
+            client.every("0 3 1 1 *", name="report").start(work)
+            await client.periodic_job("report").run_now()
+            await asyncio.wait_for(ran.wait(), PATIENCE)
+            await client.queue("mail").pause()
+            await client.drains("orders").add(reason="migration")
+            assert (await client.inventory()).services == ("orders",)
+            assert ("paused", "mail") in [(each.check, each.name) for each in await client.doctor(timeout=PATIENCE)]
+
+    asyncio.run(main())

@@ -1,0 +1,194 @@
+"""When a worker on etcd watches the queue, and when it reads it."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import pytest
+
+from coord import Queue
+from coord._core.coroutines import run_blocking
+from coord._core.waiting import Listeners
+from coord._wire.statuses import FUTURE_REVISION
+from coord.errors import RequestRefused
+from coord.ops import Get, Put, Txn
+from coord.recipes.queue.taking import follower
+from tests.support.direct_backend import Sandbox
+
+LINE = b"coord/queues/mail/line/"
+
+
+class Worker:
+    """The takes of a worker, one step at a time. `other` is the same queue in another client."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.client = cast("Any", sandbox.client())
+        self.client.visits_deleted_keys = AsyncMock(return_value=True)
+        self.queue = Queue(self.client, "mail", ttl=600)
+        self.other = Queue(sandbox.client(), "mail", ttl=600)
+        self._take, self._pager = self.queue._taker(self.client)
+
+    def take(self) -> Any:
+        take: Any = self._take(1)
+        return run_blocking(take)[0]
+
+    def run(self, jobs: int = 1, seconds: float = 0) -> list[Any]:
+        items = []
+        for _ in range(jobs):
+            with self.take() as job:
+                items.append(job.item)
+                self._work(self.client.now() + seconds)
+        return items
+
+    def _work(self, until: float) -> None:
+        def done() -> bool:
+            return not self.client.hub.watchers or self.client.now() >= until
+
+        if until > self.client.now():
+            self.client.while_waiting.append(lambda: self.client.sandbox.clock.advance(0.5))
+            run_blocking(self._pager.wait_while_busy(lambda: not self.client.while_waiting and done(), Listeners().add))
+
+    def stall(self) -> None:
+        self.client.hub.arrive()
+        self.client.hub.arrive = lambda: None
+
+    @property
+    def reads(self) -> int:
+        """How many requests have visited the keys of all finished jobs."""
+        ops = [op for each in self.client.requests if isinstance(each, Txn) for op in each.then]
+        return sum(isinstance(op, Get) and op.key.endswith(b"/ready/") for op in ops)
+
+
+@pytest.fixture
+def worker(sandbox: Sandbox) -> Worker:
+    return Worker(sandbox)
+
+
+def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker: Worker) -> None:
+    worker.other.put_many(range(70))
+    worker.take().nack(delay=20)
+    assert worker.run(2, seconds=5) + worker.run(68) == [*range(1, 70), 0]
+    worker.client.while_waiting.append(lambda: worker.other.put("new"))
+    assert (worker.run(), worker.reads) == (["new"], 1)
+
+
+def test_take_keeps_no_watch(worker: Worker) -> None:
+    worker.client.while_waiting.append(lambda: worker.other.put("x"))
+    worker.queue.take().ack()
+    assert not worker.client.hub.watchers
+
+
+def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: Worker) -> None:
+    def enqueue() -> None:
+        worker.other.put_many(range(3))
+        worker.stall()
+        worker.other.put("due", priority=0, delay=0.01)
+        sandbox.clock.advance(0.6)
+
+    worker.client.while_waiting.append(enqueue)
+    worker.queue.take().ack()
+    with worker.queue.take() as job:
+        assert job.item == "due"
+
+
+@pytest.mark.parametrize(("revisions", "resumes"), [(0, True), (200, False)])
+def test_a_full_worker_stops_watching_until_it_misses_little(
+    sandbox: Sandbox, worker: Worker, revisions: int, resumes: bool
+) -> None:
+    def flood() -> None:
+        worker.other.put_many(range(501))
+        for _ in range(revisions):
+            sandbox.server.txn(Txn(then=(Put(b"other"),)))
+
+    worker.other.put("slow")
+    worker.client.while_waiting.append(flood)
+    worker.run(seconds=2)
+    assert not worker.client.hub.watchers
+    assert (worker.run(), bool(worker.client.hub.watchers)) == ([0], resumes)
+    assert worker.run(40) == list(range(1, 41))
+    assert worker.client.hub.watchers
+
+
+def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follower, "MAX_LAG_EVENTS", 20)
+    worker.other.put("first")
+    worker.run()
+    worker.other.put_many(range(30))
+    assert (worker.run(3), worker.reads) == ([0, 1, 2], 2)
+
+
+@pytest.mark.parametrize("settles", [True, False])
+def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: bool) -> None:
+    worker.other.put_many(range(9))
+    with worker.take() as job:
+        worker.stall()
+        worker.other.put("due", priority=0, delay=0.01)
+        sandbox.clock.advance(0.6)
+        if settles:
+            job.ack()
+        assert worker.run() == ["due"]
+
+
+def test_a_late_event_of_a_discard_is_no_race(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)
+    ids = worker.other.put_many(range(9))
+    worker.run()
+    worker.stall()
+    worker.other.discard(ids[1])
+    assert worker.run(7) == list(range(2, 9))
+
+
+def add_stuck_waiter(sandbox: Sandbox) -> None:
+    sandbox.server.txn(Txn(then=(Put(LINE + b"77-1", lease=sandbox.server.grant(0x77, 600).id),)))
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worker, first: bool) -> None:
+    if not first:
+        add_stuck_waiter(sandbox)
+    start = sandbox.clock.now()
+    worker.client.while_waiting += [worker.stall, lambda: worker.other.put("x")]
+    assert worker.run() == ["x"]
+    assert 45 <= sandbox.clock.now() - start <= 77
+
+
+def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, worker: Worker) -> None:
+    def confirm_as_proxy() -> None:
+        for watcher in worker.client.hub.watchers.values():
+            watcher.inbox.proxied = True
+
+    add_stuck_waiter(sandbox)
+    start = sandbox.clock.now()
+    worker.client.while_waiting += [confirm_as_proxy, worker.stall, lambda: worker.other.put("x")]
+    assert worker.run() == ["x"]
+    assert sandbox.clock.now() - start <= 0.75 + 1.5
+    assert not worker.client.hub.watchers
+
+
+def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worker: Worker) -> None:
+    add_stuck_waiter(sandbox)
+    start = sandbox.clock.now()
+    worker.client.hub.arrive = lambda: None
+    worker.client.while_waiting.append(lambda: worker.other.put("x"))
+    assert worker.run() == ["x"]
+    assert sandbox.clock.now() - start <= 1.5
+
+
+def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sandbox, worker: Worker) -> None:
+    def next_check() -> None:
+        sandbox.clock.advance(0.75)
+
+    add_stuck_waiter(sandbox)
+    start, other = sandbox.clock.now(), worker.other
+    worker.client.while_waiting += [lambda: other.put("brief"), next_check, other.purge] * 2
+    worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
+    assert worker.run(2) == ["urgent", "stays"]
+    assert (sandbox.clock.now() - start, sandbox.server.keys(LINE), worker.reads) == (1.5 + 1.5, [], 1)
+
+
+def test_a_worker_reads_again_if_a_restored_store_lacks_the_revision_of_its_page(worker: Worker) -> None:
+    worker.other.put_many(range(70))
+    worker.run()
+    worker.client.failures.append(RequestRefused(FUTURE_REVISION.text))
+    assert (worker.run(), worker.reads) == ([1], 2)

@@ -1,0 +1,726 @@
+"""`consume`, on a server in this process. Signals and killed workers are in tests/e2e/client/test_workers.py."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import threading
+import weakref
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+import coord
+from coord._client import background, network_backend
+from coord._core.waiting import Mailbox
+from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceeded
+from coord.ops import Txn
+from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.batch import Batcher
+from coord.recipes.queue.taking.settlement import Settlement, settle
+from coord.recipes.queue.workers import attempt, dispatch
+from tests.support.waiting import PATIENCE, in_thread, until
+
+
+@pytest.fixture(autouse=True, params=["reading", pytest.param("following", marks=pytest.mark.slow)])
+def _mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also run each test with workers that keep their watch, as on etcd."""
+    if request.param == "following":
+        monkeypatch.setattr(network_backend._NetworkBackend, "visits_deleted_keys", AsyncMock(return_value=True))
+
+
+@pytest.fixture
+def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
+    monkeypatch.setattr(background, "STOP_SECONDS", 0.01)
+    with coord.connect("memory://") as made:
+        yield made
+
+
+def misbehave(job: Any) -> None:
+    if job.item == "exit":
+        sys.exit(2)
+    if job.item == "fail":
+        raise KeyError("no luck")
+
+
+async def async_misbehave(job: Any) -> None:
+    if job.item == "cancel":
+        raise asyncio.CancelledError
+    misbehave(job)
+
+
+def expire(job: Any) -> None:
+    """Let the visibility timeout of a job pass."""
+    job._hold.expires_at = 0.0
+    job._claim.on_extend()
+
+
+def test_a_worker_outlives_its_handlers_failures(client: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
+    mail = client.queue("mail", max_attempts=2, backoff=0)
+    mail.put_many(["exit", "fail", "fine"])
+    worker = mail.consume(misbehave).start()
+    mail.join(PATIENCE)
+    assert [job.value for job in mail.dead()] == [b"exit", b"fail"]
+    assert worker.running
+    assert worker.stop()
+    assert (worker.error, caplog.text.count("\nKeyError: 'no luck'")) == (None, 2)
+
+
+def test_so_does_an_asyncio_worker() -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=2, backoff=0)
+            await mail.put_many(["exit", "fail", "cancel", "fine"])
+            worker = mail.consume(async_misbehave).start()
+            await mail.join(PATIENCE)
+            assert (len(await mail.dead()), worker.running, await worker.stop()) == (3, True, True)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("how", ["stop", "close"])
+def test_a_stopped_worker_finishes_its_jobs_and_takes_no_more(client: coord.Client, how: str) -> None:
+    go_on, mail = threading.Event(), client.queue("mail")
+    mail.put_many(range(5))
+    with coord.connect(client.endpoints[0]) as own:
+        worker: Any = own.queue("mail").consume(lambda job: go_on.wait(PATIENCE), concurrency=3).start()
+        until(lambda: mail.depth().taken == 3, "three jobs run")
+        stopping = in_thread(worker.stop if how == "stop" else own.close)
+        until(lambda: worker._stop.fired, "the worker is stopping")
+        with pytest.raises(coord.WaitTimeout):
+            worker.wait(timeout=0.1)
+        go_on.set()
+        assert stopping() is not False
+    assert [(job.value, job.attempts) for job in mail.waiting().jobs] == [(b"3", 0), (b"4", 0)]
+    assert mail.depth().total == 2
+
+
+def test_a_thread_keeps_its_job_after_the_grace_period(client: coord.Client) -> None:
+    go_on, mail = threading.Event(), client.queue("mail")
+    mail.put("x")
+    worker = mail.consume(lambda job: go_on.wait(PATIENCE), grace=0).start()
+    until(mail.in_progress, "the job runs")
+    assert (worker.stop(), mail.depth().taken) == (False, 1)
+    go_on.set()
+    worker.wait(timeout=PATIENCE)
+    assert mail.depth().total == 0
+
+
+def test_closing_the_client_does_not_release_the_job_of_a_running_thread(client: coord.Client) -> None:
+    go_on, mail, own = threading.Event(), client.queue("mail"), coord.connect(client.endpoints[0])
+    mail.put("x")
+    own.queue("mail").consume(lambda job: go_on.wait(PATIENCE), grace=0).start()
+    until(mail.in_progress, "the job runs")
+    closing = in_thread(own.close)
+    with pytest.raises(QueueEmpty):
+        mail.take(timeout=0.5)
+    go_on.set()
+    closing()
+    assert mail.depth().total == 0
+
+
+def test_context_variables_do_not_carry_over_to_the_next_job(client: coord.Client) -> None:
+    user, seen, mail = ContextVar("user", default="nobody"), list[str](), client.queue("mail")
+
+    def handle(job: coord.Job) -> None:
+        seen.append(user.get())
+        user.set(job.item)
+
+    mail.put_many(["alice", "bob"])
+    mail.consume(handle).start()
+    mail.join(PATIENCE)
+    assert seen == ["nobody", "nobody"]
+
+
+def test_a_handler_can_stop_its_worker(client: coord.Client) -> None:
+    mail = client.queue("mail")
+    worker: Any = mail.consume(lambda job: worker.stop(), grace="1h").start()
+    mail.put_many(range(2))
+    worker.wait(timeout=PATIENCE)
+    assert mail.depth().total == 1
+
+
+@pytest.mark.parametrize(
+    ("threaded", "grace", "left"),
+    [(False, PATIENCE, [b"2"]), (False, 0, [b"0", b"1", b"2"]), (True, 0, [b"0", b"1", b"2"])],
+)
+def test_only_coroutines_are_cancelled_after_the_grace_period(threaded: bool, grace: float, left: list[bytes]) -> None:
+    go_on, started = threading.Event(), list[object]()
+
+    def in_a_thread(job: object) -> None:
+        started.append(job)
+        go_on.wait(PATIENCE)
+
+    async def handle(job: coord.aio.Job) -> None:
+        await (job.to_thread(in_a_thread, job) if threaded else asyncio.to_thread(in_a_thread, job))
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put_many(range(3))
+            worker = mail.consume(handle, concurrency=2, grace=grace).start()
+            await asyncio.to_thread(until, lambda: len(started) == 2, "two jobs run")
+            if not threaded and not grace:
+                assert await worker.stop(timeout=PATIENCE)
+            else:
+                assert (await worker.stop(timeout=0.05), await worker.stop(timeout=0.05)) == (False, False)
+                assert (await mail.depth()).taken == 2
+            go_on.set()
+            await worker.wait(timeout=PATIENCE)
+            assert [(job.value, job.attempts) for job in (await mail.waiting()).jobs] == [(each, 0) for each in left]
+            assert (await mail.depth()).total == len(left)
+
+    asyncio.run(main())
+
+
+def test_every_slot_has_a_thread_whatever_the_default_executor() -> None:
+    together = threading.Barrier(4, timeout=PATIENCE)
+
+    async def handle(job: coord.aio.Job) -> None:
+        await job.to_thread(together.wait)
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put_many(range(8))
+            mail.consume(handle, concurrency=4).start()
+            await mail.join(PATIENCE)
+            assert not await mail.dead()
+            with pytest.raises(coord.UsageError, match=r"functools\.partial.*job\.to_thread"):
+                mail.consume(lambda job: handle(job))
+
+    asyncio.run(main())
+
+
+def test_only_a_permanent_error_ends_a_worker(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [PermissionDenied("no"), SpaceExceeded("full")]
+
+    async def refuse(*_: object, **__: object) -> None:
+        raise errors.pop()
+
+    monkeypatch.setattr("coord.recipes._base.retry.OUTAGE_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(type(client._backend), "txn", refuse)
+    with pytest.raises(PermissionDenied):
+        client.queue("mail").consume(print, concurrency=3).start().wait(timeout=PATIENCE)
+
+
+def test_a_job_that_times_out_frees_its_slot(client: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
+    go_on, jobs, mail = threading.Event(), list[coord.Job](), client.queue("mail")
+
+    def handle(job: coord.Job) -> None:
+        jobs.append(job)
+        if job.item == "hangs":
+            job.extend(0.01)
+            go_on.wait(PATIENCE)
+
+    mail.put_many(["hangs", "fine"])
+    with coord.connect(client.endpoints[0]) as own:
+        own.queue("mail", visibility_timeout="1h", backoff="1h").consume(handle).start()
+        until(lambda: mail.depth().total == 1, "the second job is done")
+    assert jobs[0].cause == "overdue"
+    go_on.set()
+    assert "visibility_timeout" in mail.delayed().jobs[0].reason
+    until(lambda: "overdue" in caplog.text, "the timeout is logged")
+    assert caplog.text.count(jobs[0].id) == 1
+
+
+def test_run_fails_if_all_threads_are_stuck(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "STUCK_SECONDS", 0.01)
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout=0.2, backoff=0)
+    job_id = mail.put("x")
+    with pytest.raises(coord.CoordError, match="all 4 handlers"):
+        in_thread(mail.consume(lambda job: go_on.wait(PATIENCE), concurrency=2).run)()
+    go_on.set()
+    assert [(job.id, job.attempts) for job in mail.waiting().jobs] == [(job_id, 4)]
+
+
+def test_a_started_worker_continues_when_a_stuck_handler_returns(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(dispatch, "STUCK_SECONDS", 0.01)
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout="1h", backoff=0)
+    mail.put("x")
+    worker = mail.consume(lambda job: job.attempts < 3 and job.extend(0) and go_on.wait(PATIENCE)).start()
+    until(lambda: "all 2 handlers" in caplog.text, "the worker reports its handlers")
+    go_on.set()
+    mail.join(PATIENCE)
+    assert (worker.running, mail.dead()) == (True, [])
+
+
+def test_a_worker_that_cannot_replace_a_stuck_thread_keeps_trying(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout="1h", backoff=0)
+
+    start, refusals, attempts = threading.Thread.start, [RuntimeError("can't start new thread")] * 2, []
+
+    def refuse(thread: threading.Thread) -> None:
+        if thread.name.startswith("coord-consume") and refusals:
+            raise refusals.pop()
+        start(thread)
+
+    def hang(job: coord.Job) -> None:
+        attempts.append(job.attempts)
+        if job.attempts == 1:
+            monkeypatch.setattr(threading.Thread, "start", refuse)
+            job.extend(0)
+            go_on.wait(2 * PATIENCE)
+
+    mail.put("x")
+    mail.consume(hang).start()
+    mail.join(PATIENCE)
+    go_on.set()
+    assert (attempts, refusals) == ([1, 2], [])
+
+
+def test_an_idle_worker_does_not_keep_the_variables_of_a_failed_handler(
+    client: coord.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL", "coord.queue")  # a captured record would keep them
+    freed, mail = threading.Event(), client.queue("mail", backoff="1h")
+
+    def handle(job: coord.Job) -> None:
+        large = {job.id}
+        weakref.finalize(large, freed.set)
+        raise MemoryError
+
+    mail.put("x")
+    mail.consume(handle).start()
+    assert freed.wait(PATIENCE)
+
+
+def test_handlers_that_block_the_loop_do_not_use_up_the_time_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocked = list[float]()
+
+    async def handle(job: coord.aio.Job) -> None:
+        blocked.append(job.item)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail, now = client.queue("mail", visibility_timeout=100, max_attempts=1), client._backend.now
+            monkeypatch.setattr(client._backend, "now", lambda: now() + sum(blocked))
+            await mail.put_many([60, 60, 60, 60, 101])
+            mail.consume(handle, concurrency=5).start()
+            await asyncio.wait_for(mail.join(), PATIENCE)
+            assert [(job.value, job.reason[:12]) for job in await mail.dead()] == [(b"101", "TimeoutError")]
+
+    asyncio.run(main())
+
+
+def test_a_job_that_waits_in_a_blocked_loop_is_freed_and_its_handler_is_never_called(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attempt, "LINGER_SECONDS", 0.5)
+    seen, mail = list[str](), client.queue("mail")
+
+    def take_over() -> None:
+        with mail.take(timeout=PATIENCE) as job:
+            seen.append(f"{job.item} elsewhere")
+
+    async def handle(job: coord.aio.Job) -> None:
+        seen.append(job.item)
+        job.extend("1h")
+        in_thread(take_over)()
+
+    async def main() -> None:
+        async with coord.aio.connect(client.endpoints[0]) as own:
+            own.queue("mail", visibility_timeout=0.5).consume(handle, concurrency=2).start()
+            await own.queue("mail").join(PATIENCE)
+
+    mail.put_many(["first", "second"])
+    asyncio.run(main())
+    assert seen == ["first", "second elsewhere"]
+
+
+def test_an_error_in_deciding_an_outcome_frees_the_slot_and_keeps_the_job(
+    client: coord.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    mail = client.queue("mail", max_attempts=1, backoff=lambda attempts, error: sys.exit())
+    mail.put_many(["fail", "fine"])
+    worker = mail.consume(misbehave).start()
+    mail.join(PATIENCE)
+    assert (worker.stop(timeout=PATIENCE), [job.value for job in mail.dead()]) == (True, [b"fail"])
+    assert "could not be decided" in caplog.text
+
+
+@pytest.mark.parametrize("style", ["blocking", "asyncio"])
+def test_a_worker_that_cannot_settle_ends_after_its_running_handlers(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, style: str
+) -> None:
+    go_on, mail = threading.Event(), client.queue("mail")
+
+    async def broken(*_: object) -> None:
+        raise RuntimeError("broken")
+
+    def handle(job: Any) -> None:
+        if job.item == "slow":
+            go_on.wait(PATIENCE)
+
+    async def async_handle(job: coord.aio.Job) -> None:
+        await job.to_thread(handle, job)
+
+    def work() -> None:
+        with coord.connect(client.endpoints[0]) as own:
+            own.queue("mail").consume(handle, concurrency=3).run()
+
+    async def async_work() -> None:
+        async with coord.aio.connect(client.endpoints[0]) as own:
+            await own.queue("mail").consume(async_handle, concurrency=3).run()
+
+    monkeypatch.setattr(dispatch, "settle", broken)
+    mail.put_many(["slow", "quick"])
+    ended = in_thread(work if style == "blocking" else lambda: asyncio.run(async_work()))
+    until(lambda: "cannot settle" in caplog.text, "the failure is logged")
+    with mail.take(timeout=PATIENCE) as job:
+        assert job.item == "quick"
+    with pytest.raises(QueueEmpty):
+        mail.take(timeout=0.2)
+    go_on.set()
+    with pytest.raises(RuntimeError, match="broken"):
+        ended()
+    assert mail.depth().total == 1
+
+
+@pytest.mark.parametrize("state", ["due", "orphaned", "purged"])
+def test_the_longest_unique_keys_do_not_stop_the_queue(client: coord.Client, state: str) -> None:
+    mail, key = client.queue("mail"), "/" * (64 * 1024 - 1)  # quoting triples its length
+    with pytest.raises(coord.UsageError, match="64 KiB"):
+        mail.put("x", unique_key=key + "é")
+    for number in range(9):
+        mail.put(number, unique_key=f"{key}{number}", delay=0.001 if state == "due" else 0)
+    if state == "orphaned":
+        for job in [mail.take() for _ in range(9)]:
+            job.release()
+    elif state == "purged":
+        assert mail.purge() == 9
+    mail.consume(lambda job: None, concurrency=9).start()
+    mail.join(PATIENCE)
+
+
+def test_a_task_that_outlives_its_cancellation_is_replaced() -> None:
+    async def main() -> None:
+        go_on, cancelled = asyncio.Event(), list[int]()
+
+        async def handle(job: coord.aio.Job) -> None:
+            job.extend(0.01)
+            try:
+                await go_on.wait()
+            finally:
+                cancelled.append(job.attempts)
+                if job.attempts == 1:
+                    await go_on.wait()
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", visibility_timeout="1h", backoff=0, max_attempts=3)
+            await mail.put("x")
+            worker = mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            assert (await worker.stop(), worker.error, cancelled) == (True, None, [1, 2, 3])
+            assert ["visibility_timeout" in each.error for each in (await mail.dead())[0].failures] == [True] * 3
+
+    asyncio.run(main())
+
+
+def test_a_handler_that_hangs_after_its_own_ack_times_out(client: coord.Client) -> None:
+    go_on, mail = threading.Event(), client.queue("mail", visibility_timeout="1h")
+
+    def handle(job: coord.Job) -> None:
+        if job.item == "hangs":
+            job.ack()
+            expire(job)
+            go_on.wait(2 * PATIENCE)
+
+    mail.put_many(["hangs", "fine"])
+    worker = mail.consume(handle).start()
+    try:
+        mail.join(PATIENCE)
+        assert worker.stop(timeout=PATIENCE)
+    finally:
+        go_on.set()
+
+
+def test_a_coroutine_that_hangs_after_its_own_nack_is_cancelled() -> None:
+    async def main() -> None:
+        cancelled = asyncio.Event()
+
+        async def handle(job: coord.aio.Job) -> None:
+            await job.nack(retry=False, reason="invalid")
+            expire(job)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", visibility_timeout="1h")
+            await mail.put("x")
+            mail.consume(handle, grace=0).start()
+            await asyncio.wait_for(cancelled.wait(), PATIENCE)
+            assert [job.reason for job in await mail.dead()] == ["invalid"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_nack_that_is_not_awaited_fails_the_attempt() -> None:
+    async def handle(job: coord.aio.Job) -> None:
+        if job.item == "wrong":
+            await asyncio.to_thread(lambda: (job.nack(), None)[1])
+        else:
+            await asyncio.to_thread(asyncio.run_coroutine_threadsafe(job.nack(), asyncio.get_running_loop()).result)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put_many(["wrong", "wrong", "right"])
+            with pytest.raises(coord.UsageError, match="not awaited"):
+                async with mail.take() as job:
+                    await handle(job)
+            mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            _, wrong, right = await mail.dead()
+            assert ("not awaited" in wrong.reason, right.reason) == (True, "rejected")
+
+    asyncio.run(main())
+
+
+def test_a_nack_that_is_still_in_flight_is_not_overtaken_by_an_ack(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_response(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        nacks = list[asyncio.Task[None]]()
+
+        async def handle(job: coord.aio.Job) -> None:
+            nacks.append(asyncio.create_task(job.nack()))
+            await asyncio.sleep(0)
+
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", max_attempts=1)
+            await mail.put("x")
+            mail.consume(handle).start()
+            await mail.join(PATIENCE)
+            assert ["not awaited" in job.reason for job in await mail.dead()] == [True]
+
+    monkeypatch.setattr("coord.recipes.queue.job.settle", no_response)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("step", ["from_exception", "format"])
+def test_an_exception_that_cannot_be_formatted_fails_only_its_attempt(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def broken(*_: object) -> None:
+        raise KeyError("__notes__")
+
+    mail = client.queue("mail", max_attempts=1)
+    mail.put_many(["fail", "fine"])
+    with monkeypatch.context() as patch:
+        patch.setattr(f"traceback.TracebackException.{step}", broken)
+        mail.consume(misbehave).start()
+        mail.join(PATIENCE)
+    assert [job.reason for job in mail.dead()] == ["KeyError"]
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, recovers: bool
+) -> None:
+    mail, failures = client.queue("mail", visibility_timeout=1), list[object]()
+
+    async def unreachable(*args: Any) -> list[bool]:
+        if len(failures) == 3 and recovers:
+            return await settle(*args)
+        failures.append(threading.Event().wait(0.4))
+        raise CallTimeout("the server did not respond")
+
+    monkeypatch.setattr(dispatch, "settle", unreachable)
+    monkeypatch.setattr(attempt, "LINGER_SECONDS", 0)  # the outage outlasts the visibility timeout
+    mail.put("x")
+    worker = mail.consume(lambda job: None, grace=PATIENCE if recovers else 0).start()
+    until(lambda: failures, "the first acknowledgement has failed")
+    assert worker.stop(timeout=PATIENCE)
+    until(lambda: not mail.in_progress(), "the job is no longer held")
+    assert mail.depth().total == (not recovers)
+
+
+def test_a_failure_that_a_full_store_refuses_does_not_affect_acknowledgements(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mail, send_batch, sent = client.queue("mail", max_attempts=1), dispatch.Dispatcher._send_batch, list[object]()
+
+    async def when_all_have_finished(self: dispatch.Dispatcher) -> None:
+        until(lambda: sent or len(self._decided()) == 3, "all handlers have returned")
+        sent.append(self)
+        await send_batch(self)
+
+    async def full(batch: list[Settlement], deadline: float) -> list[bool]:
+        if not all(each.deletes for each in batch):
+            raise SpaceExceeded("full")
+        return await settle(batch, deadline)
+
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", when_all_have_finished)
+    monkeypatch.setattr(dispatch, "settle", full)
+    mail.put_many(["fine", "fail", "fine"])
+    mail.consume(misbehave, concurrency=3).start()
+    mail.join(PATIENCE)
+    assert [job.value for job in mail.dead()] == [b"fail"]
+
+
+def test_an_outage_between_two_requests_loses_no_job(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    mail, send_batch, sent = client.queue("mail"), dispatch.Dispatcher._send_batch, list[object]()
+    resolve = Retrier.resolve
+
+    async def when_all_have_finished(self: dispatch.Dispatcher) -> None:
+        until(lambda: sent or len(self._decided()) == 4, "all handlers have returned")
+        await send_batch(self)
+
+    async def second_fails(self: Retrier, request: Txn) -> Any:
+        sent.append(request)
+        if len(sent) == 2:
+            raise CallTimeout("the server is unreachable")
+        return await resolve(self, request)
+
+    mail.put_many(range(4))
+    mail._head.batcher.limit = 2
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", when_all_have_finished)
+    monkeypatch.setattr(Retrier, "resolve", second_fails)
+    worker = mail.consume(lambda job: None, concurrency=4).start()
+    mail.join(PATIENCE)
+    assert worker.stop(timeout=PATIENCE)
+    assert "may not be stored" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_job_of_a_lost_lease_does_not_affect_later_jobs(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mail, sent, seen = client.queue("mail"), list[Settlement](), list[str]()
+    send_batch = dispatch.Dispatcher._send_batch
+
+    async def after_a_loss(self: dispatch.Dispatcher) -> None:
+        if not sent:
+            sent.extend(self._decided().values())
+            lost: Any = sent[0].claim.hold.session
+            lost.mark_lost("expired")
+            mail.put("second")
+            until(lambda: len(self._decided()) == 2, "a job of the next lease has finished")
+        await send_batch(self)
+
+    async def unreachable_for_the_lost_lease(batch: list[Settlement], deadline: float) -> list[bool]:
+        if batch[0] is sent[0]:
+            raise CallTimeout("the server is unreachable")
+        return await settle(batch, deadline)
+
+    monkeypatch.setattr(dispatch.Dispatcher, "_send_batch", after_a_loss)
+    monkeypatch.setattr(dispatch, "settle", unreachable_for_the_lost_lease)
+    mail.put("first")
+    mail.consume(lambda job: seen.append(job.item), concurrency=2, grace=0).start()
+    mail.join(PATIENCE)
+    assert sorted(seen) == ["first", "first", "second"]
+
+
+def test_jobs_that_fail_together_keep_their_positions() -> None:
+    seen = list[int]()
+
+    async def handle(job: coord.aio.Job) -> None:
+        seen.append(job.item)
+        if job.item < 2 and job.attempts == 1:
+            raise KeyError
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail = client.queue("mail", backoff=0)
+            await mail.put_many(range(4))
+            mail.consume(handle, concurrency=2).start()
+            await mail.join(PATIENCE)
+
+    asyncio.run(main())
+    assert seen == [0, 1, 0, 1, 2, 3]
+
+
+def test_a_second_stop_during_a_claim_costs_no_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            mail, commit, calls = client.queue("mail"), Batcher.commit, list[object]()
+
+            async def stopped_twice(*args: Any) -> Any:
+                calls.append(args)
+                await asyncio.sleep(0.01)  # a further cancellation would arrive before the request is sent
+                if len(calls) == 2:  # the end of `asyncio.run` also cancels the task that settles jobs
+                    next(each for each in asyncio.all_tasks() if "Dispatcher.settle" in repr(each)).cancel()
+                results = None if len(calls) == 2 else await commit(*args)
+                if len(calls) <= 2:  # after the claim was applied, and before it is undone
+                    worker.end()
+                    await asyncio.sleep(PATIENCE)
+                return results
+
+            await mail.put("x")
+            monkeypatch.setattr(Batcher, "commit", stopped_twice)
+            worker: Any = mail.consume(async_misbehave).start()
+            await worker.wait(timeout=PATIENCE)
+            assert [job.attempts for job in (await mail.waiting()).jobs] == [0]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("stopping", [False, True])
+def test_jobs_are_requeued_when_the_event_loop_ends(client: coord.Client, stopping: bool) -> None:
+    async def main() -> coord.aio.Client:
+        own, started = coord.aio.connect(client.endpoints[0]), asyncio.Event()
+
+        async def handle(job: object) -> None:
+            started.set()
+            await asyncio.sleep(PATIENCE)
+
+        worker = own.queue("mail").consume(handle).start()
+        await started.wait()
+        if stopping:  # as after a second Ctrl-C or SIGTERM
+            assert not await worker.stop(timeout=0.05)
+        return own
+
+    client.queue("mail").put("x")
+    asyncio.run(asyncio.run(main()).close())
+    assert [job.attempts for job in client.queue("mail").waiting().jobs] == [0]
+
+
+def test_invalid_arguments(client: coord.Client) -> None:
+    options: Any
+    for options in ({"handler": async_misbehave}, {"handler": None}, {"concurrency": 0}, {"grace": "soon"}):
+        with pytest.raises(coord.UsageError):
+            client.queue("mail").consume(**{"handler": print, **options})
+
+
+def test_a_worker_outlives_finalizers_that_let_its_other_threads_run(client: coord.Client) -> None:
+    def switch_threads(phase: str, _: object) -> None:
+        caller = sys._getframe().f_back
+        if phase == "start" and caller is not None and caller.f_code.co_filename == dispatch.__file__:
+            Mailbox().wait(0.001)
+
+    go_on, mail, thresholds = threading.Event(), client.queue("mail"), gc.get_threshold()
+    mail.put_many(["slow"] * 24 + ["ack", "return"] * 30)  # a small tuple is allocated without a collection
+
+    def handle(job: coord.Job) -> None:
+        if job.item == "slow":
+            go_on.wait(PATIENCE)
+        elif job.item == "ack":
+            job.ack()
+
+    gc.callbacks.append(switch_threads)
+    gc.set_threshold(1, 10**6)
+    try:
+        worker = mail.consume(handle, concurrency=28).start()
+        until(lambda: not mail.depth().ready or not worker.running, "all jobs are taken")
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(switch_threads)
+        go_on.set()
+    assert (worker.stop(), worker.error) == (True, None)
