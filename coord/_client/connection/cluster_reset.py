@@ -35,7 +35,7 @@ class _Epoch:
     successor: dict[None, _Epoch] = field(default_factory=dict)
 
 
-class History:
+class ResetDetector:
     """The cluster ID, revision and term seen so far. Shared by all connections of a client.
 
     It is thread-safe without a lock, because a signal handler that makes a call would deadlock on one.

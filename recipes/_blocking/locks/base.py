@@ -32,7 +32,7 @@ from coord.recipes.locks.contenders import Contender, lock_contenders
 A = TypeVar("A", bound=Guard)
 
 
-class Acquirable(Guarded[A]):
+class LockBase(Guarded[A]):
     """The base class of all locks and of the semaphore."""
 
     _guard: type[A]

@@ -15,11 +15,11 @@ from coord.recipes._base.keys import both_of
 from coord.recipes._base.ownership.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes._base.recipe import RecipeClient, call_deadline
 from coord.recipes._blocking._base.ownership.guard import Guard
-from coord.recipes._blocking.locks.base import Acquirable
+from coord.recipes._blocking.locks.base import LockBase
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
 
 
-class _Side(Acquirable[Guard]):
+class _Side(LockBase[Guard]):
     """One side of a read/write lock. Its contenders are those of both sides."""
 
     _guard = Guard

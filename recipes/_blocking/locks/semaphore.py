@@ -13,7 +13,7 @@ from coord._core.validation import check_int
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.recipe import RecipeClient, call_deadline
 from coord.recipes._blocking._base.ownership.guard import Guard
-from coord.recipes._blocking.locks.base import Acquirable
+from coord.recipes._blocking.locks.base import LockBase
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 from coord.recipes.locks.permits import Demand, parse_demand
 from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue
@@ -25,7 +25,7 @@ class Permit(Guard):
     _kind = "Permit"
 
 
-class Semaphore(Acquirable[Permit]):
+class Semaphore(LockBase[Permit]):
     """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
     The semaphore has the interface of `lock`, so only the holder of a permit can release it.

@@ -6,18 +6,24 @@ import threading
 
 import pytest
 
-from coord._client.connection.cluster_reset import History, Mark
+from coord._client.connection.cluster_reset import Mark, ResetDetector
 from coord.errors import ClusterReset
 
 
 def answer(
-    history: History, revision: int, *, sent: Mark | None = None, cluster: int = 1, term: int = 2, linear: bool = True
+    history: ResetDetector,
+    revision: int,
+    *,
+    sent: Mark | None = None,
+    cluster: int = 1,
+    term: int = 2,
+    linear: bool = True,
 ) -> None:
     history.seen(sent or history.mark, cluster_id=cluster, revision=revision, term=term, linearizable=linear)
 
 
 def test_a_lower_revision_is_reported_once() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 9)
     with pytest.raises(ClusterReset) as caught:
         answer(history, 3)
@@ -29,14 +35,14 @@ def test_a_lower_revision_is_reported_once() -> None:
 
 def test_a_lower_term() -> None:
     """Same cluster ID, higher revision: a server that restarted on an empty disk and has since been written to."""
-    history = History()
+    history = ResetDetector()
     answer(history, 9, term=7)
     with pytest.raises(ClusterReset, match="term 2"):
         answer(history, 50, term=2)
 
 
 def test_another_cluster() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 9)
     with pytest.raises(ClusterReset, match="another cluster") as caught:
         answer(history, 100, cluster=2, linear=False)
@@ -45,7 +51,7 @@ def test_another_cluster() -> None:
 
 
 def test_serializable_responses_may_be_old() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 9)
     answer(history, 3, linear=False)
     answer(history, 0, cluster=0, term=0, linear=False)
@@ -55,7 +61,7 @@ def test_serializable_responses_may_be_old() -> None:
 
 
 def test_concurrent_responses_arrive_in_any_order() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 5)
     early = history.mark
     answer(history, 9, sent=early)
@@ -66,7 +72,7 @@ def test_concurrent_responses_arrive_in_any_order() -> None:
 
 
 def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 9)
     early = history.mark
     with pytest.raises(ClusterReset):
@@ -77,7 +83,7 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
 
 
 def test_many_threads_report_a_loss_once() -> None:
-    history = History()
+    history = ResetDetector()
     answer(history, 9)
     early = history.mark
     reported: list[ClusterReset] = []
@@ -101,7 +107,7 @@ def test_many_threads_report_a_loss_once() -> None:
 
 
 def test_listeners() -> None:
-    history = History()
+    history = ResetDetector()
     reported: list[ClusterReset] = []
     forget = history.on_lost(reported.append)
     answer(history, 9)
