@@ -32,18 +32,24 @@ def check_texts(texts: Mapping[str, str], published: Published) -> list[str]:
     Raises:
         ConfigInvalid: If a process is certain to reject one of them.
     """
+    warnings: list[str] = []
     unchecked = [name for schema, names in published if schema is None for name in names]
-    warnings = [f"not checked for {describe_processes(unchecked)}: no schema is published"] if unchecked else []
+    if unchecked:
+        warnings.append(f"not checked for {describe_processes(unchecked)}: no schema is published")
+
+    # Processes that reject a value for the same reason share one message.
     problems: dict[str, list[str]] = defaultdict(list)
     for path, text in sorted(texts.items()):
-        known = [(found, names) for schema, names in published if (found := _field_schema(schema, path)) is not None]
-        for found, names in known:
-            if problem := _problem(found, text):
+        for schema, names in published:
+            field_schema = _field_schema(schema, path)
+            if field_schema is not None and (problem := _problem(field_schema, text)):
                 problems[f"{path}: {problem}"] += names
     if problems:
         lines = (f"{problem} (for {describe_processes(names)})" for problem, names in problems.items())
         raise ConfigInvalid("; ".join(lines))
-    return warnings + [f"no running process has a field {path}" for path in unknown_fields(texts, published)]
+
+    warnings += [f"no running process has a field {path}" for path in unknown_fields(texts, published)]
+    return warnings
 
 
 def unknown_fields(paths: Iterable[str], published: Published) -> list[str]:
@@ -57,22 +63,27 @@ def unknown_fields(paths: Iterable[str], published: Published) -> list[str]:
 def describe_processes(names: Sequence[str]) -> str:
     """List the first few names."""
     listed = ", ".join(sorted(names)[:MAX_NAMES])
-    return listed if len(names) <= MAX_NAMES else f"{listed} and {len(names) - MAX_NAMES} more"
+    if len(names) > MAX_NAMES:
+        return f"{listed} and {len(names) - MAX_NAMES} more"
+    return listed
 
 
 @none_if_invalid
 def _field_schema(schema: Any, path: str) -> Any:
     """Return the schema of a field: None if it is unknown, False if unknown fields are rejected."""
     for name in path.split("/"):
-        if schema is False or schema == {}:
+        if schema is False or schema == {}:  # everything below is rejected, or accepted
             break
+
+        # A name is a declared field, an entry of a map in the defaults, or one of the additional properties.
         parent = _without_null(schema)
-        other = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
-        schema = parent.get("properties", {}).get(name, other)
+        undeclared = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
+        schema = parent.get("properties", {}).get(name, undeclared)
     return schema
 
 
 def _is_nullable(schema: Any) -> bool:
+    """Return whether a schema has the form ``{"anyOf": [schema, {"type": "null"}]}``."""
     return bool(schema.get("anyOf", [])[1:] == [{"type": "null"}])
 
 
@@ -85,22 +96,28 @@ def _problem(schema: Any, text: str) -> str | None:
     """Return why a process with this schema rejects the text, or None if it may accept it."""
     if schema is False:
         return "no such field"
+
+    # Decode the text as that process would.
     leaf = Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema), quoted=schema.get("x-quoted") is True)
     return _value_problem(schema, decode(text, leaf))
 
 
 def _value_problem(schema: Any, value: Any) -> str | None:
+    """Return why a schema rejects a decoded value, or None if it may accept it."""
     from pydantic_core import SchemaError, SchemaValidator, ValidationError
 
     try:
         SchemaValidator(_core_schema(schema)).validate_json(json.dumps(value))
-    except SchemaError:
+    except SchemaError:  # the published schema is malformed
         return None
     except ValidationError as error:
         return error.errors()[0]["msg"]
+
+    # The validator knows nothing of ``x-entries``, so the entries of a map are checked one by one.
     entries = _without_null(schema).get("x-entries", {})
-    for name, each in (as_record(value) or {}).items():
-        if (entry := entries.get(entry_digest(name))) and (problem := _value_problem(entry, each)):
+    for name, entry_value in (as_record(value) or {}).items():
+        entry_schema = entries.get(entry_digest(name))
+        if entry_schema and (problem := _value_problem(entry_schema, entry_value)):
             return f"{name}: {problem}"
     return None
 
@@ -110,38 +127,49 @@ def _core_schema(schema: Any) -> Any:
     if _is_nullable(schema):
         return {"type": "nullable", "schema": _core_schema(schema["anyOf"][0])}
     if "anyOf" in schema:
-        return {"type": "union", "choices": [_core_schema(each) for each in schema["anyOf"]]}
+        return {"type": "union", "choices": [_core_schema(choice) for choice in schema["anyOf"]]}
     if "enum" in schema:
         return _choice(schema["enum"])
+
     if schema.get("type") == "array":
         return {"type": "list", "items_schema": _core_schema(schema.get("items", {}))}
     if schema.get("type") == "object":
         return _object(schema)
+
     if "format" in schema:
         kind = _pydantic_name(FORMATS, schema["format"])
-        return {"type": kind, "allow_inf_nan": True} if kind == "decimal" else {"type": kind}
+        if kind == "decimal":
+            return {"type": kind, "allow_inf_nan": True}
+        return {"type": kind}
+
     limits = {name: schema[keyword] for name, keyword in LIMITS.items() if keyword in schema}
     return {"type": _pydantic_name(TYPES, schema.get("type")), **limits}
 
 
 def _pydantic_name(table: Mapping[str, str], keyword: object) -> str:
-    return next((name for name, each in table.items() if each == keyword), "any")
+    """Look up a JSON Schema keyword in `TYPES` or `FORMATS`. An unknown one accepts any value."""
+    for pydantic_name, json_name in table.items():
+        if json_name == keyword:
+            return pydantic_name
+    return "any"
 
 
 def _choice(values: Any) -> Any:
+    """Translate the values of an ``enum`` to a core schema."""
     literal = {"type": "literal", "expected": values}
-    if all(isinstance(each, str) for each in values):
+    if all(isinstance(value, str) for value in values):
         return literal
-    if all(isinstance(each, int) for each in values):
+    if all(isinstance(value, int) for value in values):
         return {"type": "chain", "steps": [{"type": "int"}, literal]}  # an IntEnum also accepts "1"
     return {"type": "any"}
 
 
 def _object(schema: Any) -> Any:
+    """Translate the schema of an object to a core schema."""
     # No field is required, since a process may get it from another source.
     fields = {
-        name: {"type": "typed-dict-field", "schema": _core_schema(each), "required": False}
-        for name, each in schema.get("properties", {}).items()
+        name: {"type": "typed-dict-field", "schema": _core_schema(field_schema), "required": False}
+        for name, field_schema in schema.get("properties", {}).items()
     }
     others = _core_schema(schema.get("additionalProperties") or {})
     return {"type": "typed-dict", "fields": fields, "extra_behavior": "allow", "extras_schema": others}

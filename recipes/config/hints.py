@@ -22,7 +22,8 @@ def hints_of(values: Mapping[str, Any], schema: Record) -> Hints:
     hints: dict[str, Any] = {}
     for path, value in values.items():
         if isinstance(value, dict):
-            hints |= hints_of({f"{path}/{name}": each for name, each in value.items() if is_path_segment(name)}, schema)
+            entries = {f"{path}/{name}": entry for name, entry in value.items() if is_path_segment(name)}
+            hints |= hints_of(entries, schema)
         elif isinstance(value, str | int | float | date | time) and find_field(schema, path) is UNTYPED:
             hints[path] = value
     return hints
@@ -39,11 +40,18 @@ def _read_like(hint: Any, text: str) -> Any:
     parsed = json_or_text(text)
     if isinstance(hint, str):
         # A boolean does not fit: as a string, false would be truthy.
-        return text if text == hint or type(parsed) in (int, float) else None
+        if text == hint or type(parsed) in (int, float):
+            return text
+        return None
+
     if parsed != text and not isinstance(hint, bool):
         return None  # JSON has a type of its own, but 0 and 1 are also flags
+
     try:
         value = conform(text, schema_like(hint), "")
     except ConfigInvalid:
         return None
-    return None if isinstance(value, float) and not math.isfinite(value) else value  # `update` could not store it
+
+    if isinstance(value, float) and not math.isfinite(value):
+        return None  # `update` could not store it
+    return value

@@ -35,7 +35,7 @@ class ConfigDecoder(Decoder):
         super().__init__(leases)
         self._configs: set[str] = set()
         self._leased: set[bytes] = set()  # keys with a lease are not fields
-        self._reported: dict[bytes, tuple[int, int]] = {}
+        self._reported: dict[bytes, tuple[int, int]] = {}  # the applied and the rejected revision of each report
         self._changes = defaultdict[str, deque[int]](lambda: deque(maxlen=_KEPT_CHANGES))  # revisions, by name
 
     def prefixes(self, name: bytes) -> Iterable[bytes]:
@@ -58,55 +58,82 @@ class ConfigDecoder(Decoder):
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
         """See `Decoder.decode`."""
-        written: dict[str, list[str]] = {}
-        explained: list[str] = []
-        # First, because the entry of a configuration's first change follows its fields.
-        stored = (each.item.key for each in changes if each.kind is EventKind.PUT)
+        # Find new configurations first, because the entry of a configuration's first change follows its fields.
+        stored = (change.item.key for change in changes if change.kind is EventKind.PUT)
         self._configs.update(split_key(key)[0] for key in stored if family_of(key) != OUTSIDE)
+
+        written: dict[str, list[str]] = {}  # the paths of the changed fields, by configuration
+        explained: list[str] = []  # the configurations that already have an event
         for change in changes:
-            item, family = change.item, family_of(change.item.key)
+            item = change.item
+            family = family_of(item.key)
             if family == OUTSIDE:
                 for name in self._configs_with_field(change):
                     written.setdefault(name, []).append(as_text(item.key).removeprefix(name))
-            elif change.kind is EventKind.DELETE:
+                continue
+            if change.kind is EventKind.DELETE:
                 self._reported.pop(item.key, None)
-            elif event := self._report(revision, item) if family == REPORTS else _change(revision, item):
+                continue
+
+            if family == REPORTS:
+                event = self._report(revision, item)
+            else:
+                event = _change(revision, item)
+            if event:
                 explained.append(event.name)
                 yield event
+
+        # Fields that changed without a history entry were written directly. One prefix may be nested in another.
         for name, paths in written.items():
             self._changes[name].append(revision)
-            if not any(name.startswith(each) or each.startswith(name) for each in explained):
+            if not any(name.startswith(other) or other.startswith(name) for other in explained):
                 message = f"{_list(paths)} in {name} changed by a direct write, which has no author"
                 yield new_event(revision, "config", name, "changed", message)
 
     def _configs_with_field(self, change: WatchEvent) -> list[str]:
+        """Return the configurations of which the changed key is a field."""
         key = change.item.key
-        if not (names := list(filter(as_text(key).startswith, self._configs))):
+        names = list(filter(as_text(key).startswith, self._configs))
+        if not names:
             return []
+
         if change.item.lease:
             self._leased.add(key)
             return []
+
+        # A deletion does not say whether the key had a lease.
         was_leased = key in self._leased or looks_like_contender(key.rpartition(b"/")[2])
         self._leased.discard(key)
-        return [] if change.kind is EventKind.DELETE and was_leased else sorted(names)
+        if change.kind is EventKind.DELETE and was_leased:
+            return []
+        return sorted(names)
 
     def _report(self, revision: int, item: KeyValue) -> HistoryEvent | None:
-        report, name = parse_report(item), split_key(item.key)[0]
+        """Record the report of a process. Return its event, or None if it is invalid or says nothing new."""
+        report = parse_report(item)
+        name = split_key(item.key)[0]
         if report is None or self._reported.get(item.key) == (report.revision, report.rejected):
             return None
         self._reported[item.key] = report.revision, report.rejected
-        action = "rejected" if report.rejected else "applied"
+
         # A process that starts reports the store's revision, at which the configuration need not have changed.
-        change = max((each for each in self._changes[name] if each <= (report.rejected or report.revision)), default=0)
-        message = f"{report.name} reported that it {action} " + (f"revision {change} of {name}" if change else name)
+        reported = report.rejected or report.revision
+        last_change = max((change for change in self._changes[name] if change <= reported), default=0)
+        subject = f"revision {last_change} of {name}" if last_change else name
+
+        action = "rejected" if report.rejected else "applied"
+        message = f"{report.name} reported that it {action} {subject}"
         process = self._leases.processes.get(item.lease)
         return new_event(revision, "config", name, action, message, by=process, who=report.name, detail=report.error)
 
 
 def _change(revision: int, item: KeyValue) -> HistoryEvent | None:
-    entry, name = parse_entry(item), split_key(item.key)[0]
+    """Return the event for a new history entry, or None if it describes no change at this revision."""
+    entry = parse_entry(item)
+    name = split_key(item.key)[0]
     if entry is None or entry.revision != revision:  # a copy of an earlier state that was written directly
         return None
+
     message = f"{entry.author} changed {_list(entry.changed)} in {name}"
     return new_event(revision, "config", name, "changed", message, who=entry.author, at=entry.time)
 

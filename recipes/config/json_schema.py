@@ -50,6 +50,7 @@ def json_schema_of(model: Any, schema: Record) -> JsonSchema:
         return {"type": "object", "additionalProperties": {}}
     if model is dict:
         return {"type": "object", "properties": _describe_defaults(schema)}
+
     if schema.wraps_root:
         root = _Walk().describe(adapter(model).core_schema, schema.fields["root"])
         return {"type": "object", "properties": {"root": root}}
@@ -61,12 +62,15 @@ def _describe_defaults(record: Record) -> dict[str, JsonSchema]:
 
 
 def _describe_default(node: Node) -> JsonSchema:
+    """Describe a field whose type is implied by its default."""
     if node.like is None:
         return {"additionalProperties": {}}
+
     if isinstance(node, Record):
         # The keys of a map can be secrets, so its entries are listed by a digest of their names.
-        entries = {entry_digest(name): each for name, each in _describe_defaults(node).items()}
+        entries = {entry_digest(name): entry for name, entry in _describe_defaults(node).items()}
         return _nullable({"type": "object", "x-entries": entries, "additionalProperties": {}})
+
     if node.like is str:
         return _nullable({"type": "string"}) | {"x-text": True}
     if is_text(node.like):  # it may be stored with or without quotes
@@ -80,7 +84,10 @@ def entry_digest(name: str) -> str:
 
 
 def _choices(values: list[Any]) -> JsonSchema:
-    return {"enum": values} if all(type(each) in (str, int) for each in values) else {}
+    """Return an ``enum`` of the values, or no constraint unless all of them are strings or integers."""
+    if all(type(value) in (str, int) for value in values):
+        return {"enum": values}
+    return {}
 
 
 def _nullable(schema: JsonSchema) -> JsonSchema:
@@ -103,23 +110,28 @@ class _Walk:
 
     def describe(self, core: CoreSchema, node: Node | None) -> JsonSchema:
         """Describe a field. `node` says how it is stored, and is None for a part of a JSON value."""
-        found = self._convert(core, node)
+        schema = self._convert(core, node)
+
         if description := core.get("metadata", {}).get("pydantic_js_updates", {}).get("description"):
-            found["description"] = str(description)
+            schema["description"] = str(description)
         if isinstance(node, Leaf):
             marks = {"x-text": node.text, "x-quoted": node.quoted, "writeOnly": node.secret}
-            found |= {name: True for name, marked in marks.items() if marked}
-        return found
+            schema |= {name: True for name, marked in marks.items() if marked}
+        return schema
 
     def _convert(self, core: CoreSchema, node: Node | None) -> JsonSchema:
+        """Translate the core schemas that refer to or wrap another one, or have fields. `_value` does the rest."""
         match core["type"]:
             case "definitions":
-                definitions = {**self.definitions, **{each["ref"]: each for each in core["definitions"]}}
-                return replace(self, definitions=definitions)._convert(core["schema"], node)
+                added = {definition["ref"]: definition for definition in core["definitions"]}
+                return replace(self, definitions={**self.definitions, **added})._convert(core["schema"], node)
             case "definition-ref":
+                # A definition is not available inside itself, which ends the walk of a recursive model.
                 others = dict(self.definitions)
                 target = others.pop(core["schema_ref"], None)
-                return {} if target is None else replace(self, definitions=others)._convert(target, node)
+                if target is None:
+                    return {}
+                return replace(self, definitions=others)._convert(target, node)
             case "model-field" | "dataclass-field" | "typed-dict-field" | "function-after":
                 return self._convert(core["schema"], node)
             case "default" if core.get("on_error", "raise") == "raise":
@@ -128,12 +140,13 @@ class _Walk:
                 return replace(self, certain=False)._convert(core["schema"], node)
             case "model" | "dataclass":
                 # The constructor of pydantic-settings adds values from other sources, but changes none.
-                custom = core.get("custom_init") and core["cls"].__init__.__module__ != "pydantic_settings.main"
-                return replace(self._within(core), certain=self.certain and not custom)._convert(core["schema"], node)
+                custom_init = core.get("custom_init") and core["cls"].__init__.__module__ != "pydantic_settings.main"
+                inside = replace(self._within(core), certain=self.certain and not custom_init)
+                return inside._convert(core["schema"], node)
             case "model-fields" | "typed-dict":
                 return self._within(core)._record(core["fields"], core, node)
             case "dataclass-args":
-                return self._record({each["name"]: each for each in core["fields"]}, core, node)
+                return self._record({argument["name"]: argument for argument in core["fields"]}, core, node)
             case "dict":
                 entries = node.entries if isinstance(node, Record) else None
                 values = self.describe(core.get("values_schema", {"type": "any"}), entries)
@@ -143,28 +156,36 @@ class _Walk:
         return self._if_certain(self._value(core))
 
     def _within(self, core: CoreSchema) -> _Walk:
+        """Return the context inside a model, whose options override those of the enclosing ones."""
         return replace(self, options={**self.options, **core.get("config", {})})
 
     def _if_certain(self, constraints: JsonSchema) -> JsonSchema:
         return constraints if self.certain else {}
 
     def _record(self, fields: Mapping[str, CoreSchema], core: CoreSchema, node: Node | None) -> JsonSchema:
+        """Describe the fields of a model, a dataclass or a TypedDict."""
         nodes = node.fields if isinstance(node, Record) else {}
-        found = self._if_certain({"type": "object"})
-        found["properties"] = {name: self.describe(each, nodes.get(name)) for name, each in fields.items()}
-        if isinstance(node, Record) and not node.closed:
-            extra = core.get("extra_behavior") or self.options.get("extra_fields_behavior")
-            if extra == "allow":
-                found["additionalProperties"] = {}
-            elif not any("validation_alias" in each for each in fields.values()):
-                found |= self._if_certain({"additionalProperties": False})
-        return found
+        schema = self._if_certain({"type": "object"})
+        schema["properties"] = {name: self.describe(member, nodes.get(name)) for name, member in fields.items()}
+        if not isinstance(node, Record) or node.closed:
+            return schema
+
+        # Unknown fields reach the model, which allows or forbids them. An unknown name might be an alias, however.
+        extra = core.get("extra_behavior") or self.options.get("extra_fields_behavior")
+        if extra == "allow":
+            schema["additionalProperties"] = {}
+        elif not any("validation_alias" in member for member in fields.values()):
+            schema |= self._if_certain({"additionalProperties": False})
+        return schema
 
     def _value(self, core: CoreSchema) -> JsonSchema:
-        match kind := core["type"]:
+        """Describe a union, a collection, a choice or a scalar. Any other type gets no constraint."""
+        kind = core["type"]
+        match kind:
             case "union":
-                choices = [each[0] if isinstance(each, tuple) else each for each in core["choices"]]
-                return {"anyOf": [self._convert(each, None) for each in choices]}
+                # A choice is either a schema, or a pair of a schema and a label.
+                choices = [choice[0] if isinstance(choice, tuple) else choice for choice in core["choices"]]
+                return {"anyOf": [self._convert(choice, None) for choice in choices]}
             case "list" | "set" | "frozenset":
                 return {"type": "array", "items": self._convert(core.get("items_schema", {"type": "any"}), None)}
             case "tuple":
@@ -172,9 +193,13 @@ class _Walk:
             case "literal":
                 return _choices(core["expected"])
             case "enum" if core["cls"]._missing_.__module__ == "enum" and not issubclass(core["cls"], Flag):
-                return _choices([each.value for each in core["members"]])
-        if kind not in ("int", "float", "bool") and any(map({**self.options, **core}.get, _COERCIONS)):
+                # With its own `_missing_`, or as a `Flag`, an enum also accepts other values than its members.
+                return _choices([member.value for member in core["members"]])
+
+        options = {**self.options, **core}
+        if kind not in ("int", "float", "bool") and any(options.get(name) for name in _COERCIONS):
             return {}
+
         if kind in FORMATS:
             return {"type": "string", "format": FORMATS[kind]}
         if kind in TYPES:

@@ -37,6 +37,7 @@ class KeyRanges:
             raise UsageError("prefix must not be empty")
         if is_reserved(self.prefix):
             raise UsageError(f"invalid prefix {prefix!r}: names under coord/ are reserved")
+
         self.history = own_range(b"config", self.prefix) + b"/"
         self.history_end = self.history + b":"  # the keys end in digits
 

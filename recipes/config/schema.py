@@ -136,27 +136,40 @@ def schema_of(model: Any) -> Record:
     model = resolve_alias(model)
     if model is dict:
         return UNTYPED
+
     root = _root_type(model)
-    found = UNTYPED if (get_origin(root) or root) in (dict, Mapping) else _node(model, ())
-    if isinstance(found, Leaf) or found.via_alias:
+    if (get_origin(root) or root) in (dict, Mapping):
+        schema: Node = UNTYPED
+    else:
+        schema = _node(model, ())
+
+    # Only a `RootModel` may consist of a single value.
+    if isinstance(schema, Leaf) or schema.via_alias:
         if root is model:
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
-        found = Record({"root": found}, closed=True, wraps_root=True)
+        schema = Record(fields={"root": schema}, closed=True, wraps_root=True)
+
     adapter(model)  # report an unsupported field type now, not later as an invalid value
-    return found
+    return schema
 
 
 def schema_like(default: Any) -> Node:
     """Return the schema that a default value implies. None, and a type that pydantic does not know, imply nothing."""
     if isinstance(default, Mapping):
-        fields = {name: schema_like(each) for name, each in default.items() if isinstance(name, str)}
-        return Record(fields, is_map=True, like=dict)
-    kind: Any = int | float if type(default) in (int, float) else type(default)
+        fields = {name: schema_like(entry) for name, entry in default.items() if isinstance(name, str)}
+        return Record(fields=fields, is_map=True, like=dict)
+
+    kind: Any = type(default)
+    if kind in (int, float):
+        kind = int | float  # a default of 1 must not rule out 1.5
     try:
         adapter(kind)
     except UsageError:
         return UNTYPED
-    return UNTYPED if default is None or kind is object else Leaf(secret=_has_secret(kind), like=kind)
+
+    if default is None or kind is object:
+        return UNTYPED
+    return Leaf(secret=_has_secret(kind), like=kind)
 
 
 @lru_cache(maxsize=128)
@@ -184,82 +197,117 @@ def _is_root_model(kind: Any) -> bool:
 
 def _root_type(kind: Any) -> Any:
     """Return the type that a `RootModel` wraps, or any other type unchanged."""
-    return strip_annotations(kind.model_fields["root"].annotation) if _is_root_model(kind) else kind
+    if _is_root_model(kind):
+        return strip_annotations(kind.model_fields["root"].annotation)
+    return kind
 
 
 def _record(kind: Any, enclosing: tuple[Any, ...]) -> Record | None:
     """Return the fields of a type, or None if it has none. `enclosing` holds the types that it is nested in."""
     if not isinstance(kind, type) or kind in enclosing:
         return None  # a recursive type is stored as one value
+
     within = (*enclosing, kind)
-    model: Any = kind
     if _is_pydantic(kind):
-        found, config = model.model_fields, model.model_config
-        aliases = {name: alias for name, info in found.items() if (alias := _alias(info)) is not None}
-        mode = config.get("val_json_bytes", "utf8")
-        nodes = {name: _with_default(_node(info.annotation, within, mode), info) for name, info in found.items()}
-        return Record(nodes, aliases, closed=config.get("extra", "ignore") == "ignore")
+        return _pydantic_record(kind, within)
+
     # `typing.is_typeddict` does not recognize the TypedDict of typing_extensions.
     if not is_dataclass(kind) and not hasattr(kind, "__required_keys__"):
         return None
+
     hints = get_type_hints(kind)
-    declared = {each.name: each for each in fields(kind) if each.init} if is_dataclass(kind) else dict.fromkeys(hints)
-    return Record(
-        {name: _with_default(_node(hints[name], within), each) for name, each in declared.items()}, closed=True
-    )
+    declarations: Mapping[str, Any]
+    if is_dataclass(kind):
+        declarations = {declaration.name: declaration for declaration in fields(kind) if declaration.init}
+    else:
+        declarations = dict.fromkeys(hints)  # a TypedDict has no defaults
+    nodes = {name: _with_default(_node(hints[name], within), declaration) for name, declaration in declarations.items()}
+    return Record(fields=nodes, closed=True)
+
+
+def _pydantic_record(model: Any, within: tuple[Any, ...]) -> Record:
+    """Return the fields of a pydantic model. `within` holds the model and the types that it is nested in."""
+    declared = model.model_fields
+    config = model.model_config
+    bytes_mode = config.get("val_json_bytes", "utf8")
+
+    aliases = {name: alias for name, info in declared.items() if (alias := _alias(info)) is not None}
+    nodes = {name: _with_default(_node(info.annotation, within, bytes_mode), info) for name, info in declared.items()}
+    return Record(fields=nodes, aliases=aliases, closed=config.get("extra", "ignore") == "ignore")
 
 
 def _with_default(node: Node, declaration: Any) -> Node:
     """Add the default of a dataclass field or a pydantic field to a nested model or a map."""
     if isinstance(node, Leaf) or declaration is None:
         return node
+
     factory = declaration.default_factory
     if isinstance(factory, type) or getattr(declaration, "default_factory_takes_validated_data", False):
         return node  # a class gives its own defaults, which apply anyway
-    return replace(node, default=factory if callable(factory) else lambda: declaration.default)
+    if callable(factory):
+        return replace(node, default=factory)
+    return replace(node, default=lambda: declaration.default)
 
 
 def _alias(info: Any) -> str | None:
     """Return the alias under which pydantic expects a field, or None."""
     alias = info.validation_alias
-    for each in getattr(alias, "choices", None) or (alias, info.alias):
-        if isinstance(each, str):
-            return each
+    candidates = getattr(alias, "choices", None) or (alias, info.alias)
+    for candidate in candidates:
+        if isinstance(candidate, str):
+            return candidate
     return None
 
 
 def _node(kind: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode = "utf8") -> Node:
-    members = [_root_type(strip_annotations(each)) for each in union_members(strip_annotations(kind))]
-    single = [each for each in members if each is not type(None)]
-    if len(single) != 1:
+    """Return the schema of a field of this type. `enclosing` holds the types that it is nested in."""
+    members = [_root_type(strip_annotations(member)) for member in union_members(strip_annotations(kind))]
+    not_none = [member for member in members if member is not type(None)]
+    if len(not_none) != 1:  # a union of several types is one JSON value
         return Leaf(bytes_mode=bytes_mode, secret=_has_secret(kind))
-    nullable, whole, arguments = len(members) > 1, get_origin(single[0]) or single[0], get_args(single[0])
-    if (named := resolve_alias(single[0])) is not single[0]:
+
+    value_type = not_none[0]
+    nullable = len(members) > 1
+
+    named = resolve_alias(value_type)
+    if named is not value_type:
         node = _alias_node(named, enclosing, bytes_mode)
         return replace(node, nullable=nullable or node.nullable)
-    if (record := _record(single[0], enclosing)) is not None:
+
+    record = _record(value_type, enclosing)
+    if record is not None:
         return replace(record, nullable=nullable)
-    if isinstance(whole, type) and issubclass(whole, Mapping):
+
+    origin = get_origin(value_type) or value_type
+    if isinstance(origin, type) and issubclass(origin, Mapping):
+        arguments = get_args(value_type)  # the types of the keys and of the entries
         entries = _node(arguments[1], enclosing, bytes_mode) if len(arguments) == 2 else UNTYPED
         return Record(nullable=nullable, is_map=True, entries=entries, bytes_mode=bytes_mode)
-    return Leaf(is_text(single[0]), nullable, bytes_mode, _has_secret(kind))
+
+    return Leaf(text=is_text(value_type), nullable=nullable, bytes_mode=bytes_mode, secret=_has_secret(kind))
 
 
 def _alias_node(named: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode) -> Node:
+    """Return the schema of a field whose type is an alias of `named`. It is written as one JSON value."""
     node = _node(named, enclosing, bytes_mode)
     if isinstance(node, Record):
         return replace(node, is_map=True, via_alias=True, bytes_mode=bytes_mode)
+
     # Other types that are stored as text, such as dates and custom classes, may give JSON a meaning of its own.
     only_text = node.text and (node.secret or any(map(_is_string, union_members(strip_annotations(named)))))
     return replace(node, text=False, quoted=node.quoted or only_text)
 
 
 def _is_string(kind: Any) -> bool:
+    """Return whether a type that is stored as text takes that text as it is, without parsing it."""
     kind = strip_annotations(kind)
-    return get_origin(kind) is Literal or (isinstance(kind, type) and issubclass(kind, str | bytes | PurePath | Enum))
+    if get_origin(kind) is Literal:
+        return True
+    return isinstance(kind, type) and issubclass(kind, str | bytes | PurePath | Enum)
 
 
 def _has_secret(kind: Any) -> bool:
+    """Return whether a type is, or contains, one of pydantic's secret types."""
     kind = resolve_alias(kind)
     return hasattr(get_origin(kind) or kind, "get_secret_value") or any(map(_has_secret, get_args(kind)))
 
@@ -285,17 +333,21 @@ def is_text(kind: Any) -> bool:
     if get_origin(kind) is types.UnionType:
         return False
     if get_origin(kind) is Literal:
-        return all(isinstance(each, str) for each in get_args(kind))
-    whole = get_origin(kind) or kind
-    if not isinstance(whole, type) or isinstance(kind, TypeVar) or whole in (object, Any):
+        return all(isinstance(literal, str) for literal in get_args(kind))
+
+    origin = get_origin(kind) or kind
+    if not isinstance(origin, type) or isinstance(kind, TypeVar) or origin in (object, Any):
         return False
-    if hasattr(whole, "get_secret_value") and get_args(kind):
+
+    if hasattr(origin, "get_secret_value") and get_args(kind):  # Secret[T] is stored like T
         return is_text(strip_annotations(get_args(kind)[0]))
-    if issubclass(whole, Enum):
-        return all(isinstance(each.value, str) for each in whole)
-    if issubclass(whole, (str, bytes)):
+    if issubclass(origin, Enum):
+        return all(isinstance(member.value, str) for member in origin)
+    if issubclass(origin, (str, bytes)):
         return True
-    return not issubclass(whole, _JSON) and not is_dataclass(whole) and not _is_pydantic(whole)
+
+    # Any other class without fields, such as a path or a date, is parsed from a string.
+    return not issubclass(origin, _JSON) and not is_dataclass(origin) and not _is_pydantic(origin)
 
 
 # --- Values as stored text
@@ -305,10 +357,15 @@ def decode(text: str, leaf: Leaf) -> Any:
     """Decode a stored string."""
     if leaf.nullable and text == "null":
         return None
-    value = text if leaf.text else json_or_text(text)
+    if leaf.text:
+        return text
+
     # Programs without these defaults quote a string that looks like JSON, and store None as null.
+    value = json_or_text(text)
     is_string = leaf.quoted or (leaf.like is not None and is_text(leaf.like))
-    return text if is_string and not isinstance(value, str | None) else value
+    if is_string and not isinstance(value, str | None):
+        return text
+    return value
 
 
 def conform(value: Any, node: Node | None, path: str) -> Any:
@@ -319,16 +376,21 @@ def conform(value: Any, node: Node | None, path: str) -> Any:
     """
     if node is None or node.like is None or value is None or isinstance(value, Default):
         return value
+
     from pydantic import ValidationError
 
     try:
         value = adapter(node.like).validate_python(value)
     except ValidationError as error:
-        reason = "Input should be a number" if node.like == int | float else describe_rejection(error, UNTYPED)
+        if node.like == int | float:
+            reason = "Input should be a number"  # pydantic reports one error for each member of the union
+        else:
+            reason = describe_rejection(error, UNTYPED)
         raise ConfigInvalid(f"{path}: {reason}") from None
+
     if isinstance(node, Leaf):
         return value
-    return {name: conform(each, node.fields.get(name), f"{path}/{name}") for name, each in value.items()}
+    return {name: conform(entry, node.fields.get(name), f"{path}/{name}") for name, entry in value.items()}
 
 
 def json_or_text(text: str) -> Any:
@@ -354,27 +416,32 @@ def encode(value: Any, leaf: Leaf, path: str) -> str:
     """
     try:
         plain = _to_json_types(value, leaf.bytes_mode)
+        # A string needs quotes only where it would otherwise be read back as JSON.
         if isinstance(plain, str) and (leaf.text or json_or_text(plain) == plain):
             text = plain
         else:
             text = json.dumps(plain, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-        text.encode()
+        text.encode()  # fails for lone surrogates
     except (TypeError, ValueError, RecursionError) as error:
         raise UsageError(f"{path}: the value cannot be stored as UTF-8 text or JSON: {error}") from error
+
     if leaf.nullable and text == "null" and plain is not None:
         raise UsageError(f"{path}: the string 'null' cannot be stored, because it stands for None in this field")
     return text
 
 
 def _to_json_types(value: Any, bytes_mode: BytesMode) -> Any:
+    """Convert a value to the types that `json.dumps` accepts, including the contents of secrets."""
     if value is None or type(value) in (str, bool, int, float):
         return value
+
     from pydantic_core import to_jsonable_python
 
     return to_jsonable_python(_reveal(value), bytes_mode=bytes_mode, fallback=_text_of)
 
 
 def _text_of(value: Any) -> str:
+    """Convert a value that pydantic cannot serialize, provided that its class defines ``__str__``."""
     kind: Any = type(value)
     if kind.__str__ is object.__str__:
         raise ValueError(f"{kind.__name__} cannot be converted to text")
@@ -388,9 +455,12 @@ def _reveal(value: Any) -> Any:
     if _is_root_model(type(value)):
         return _reveal(value.root)
     if isinstance(value, (list, tuple, Set, deque)):
-        return [_reveal(each) for each in value]
+        return [_reveal(element) for element in value]
+
     record = as_record(value)
-    return value if record is None else {name: _reveal(each) for name, each in record.items()}
+    if record is None:
+        return value
+    return {name: _reveal(part) for name, part in record.items()}
 
 
 def as_record(value: Any) -> dict[str, Any] | None:
@@ -438,14 +508,22 @@ def find_field(schema: Record, path: str) -> Node | None:
     for name in path.split("/"):
         if not isinstance(node, Record):
             return None
-        node = node.fields.get(name, None if node.closed else node.entries or UNTYPED)
+
+        if name in node.fields:
+            node = node.fields[name]
+        elif node.closed:
+            return None
+        else:
+            node = node.entries or UNTYPED
     return node
 
 
 def leaf_at(schema: Record, path: str) -> Leaf:
     """Return the schema of the scalar at a path."""
     node = find_field(schema, path)
-    return node if isinstance(node, Leaf) else Leaf(bytes_mode=(node or UNTYPED).bytes_mode)
+    if isinstance(node, Leaf):
+        return node
+    return Leaf(bytes_mode=(node or UNTYPED).bytes_mode)
 
 
 def value_at(value: Any, path: str) -> Any:
@@ -466,31 +544,35 @@ def flatten(value: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str,
         value = {"root": value.root}
     if as_record(value) is None:
         raise UsageError(f"expected a mapping or an instance of the model, got {value!r}")
-    out: dict[str, Any] = {}
-    _flatten(value, schema, "", out, on_unknown, schema)
-    return out
+
+    return _flatten(value, schema, "", schema=schema, on_unknown=on_unknown)
 
 
-def _flatten(
-    value: Any, node: Node | None, path: str, out: dict[str, Any], on_unknown: OnUnknownField, schema: Record
-) -> None:
+def _flatten(value: Any, node: Node | None, path: str, *, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
+    """Return the values at and below `path`. `node` is the schema of that field, and `schema` that of the model."""
     if node is None:
         on_unknown(path)
-        return
-    within = as_record(value) if isinstance(node, Record) and not isinstance(value, Default) else None
-    if isinstance(node, Record) and node.is_map and path:
-        out[path] = value if within is None else within
-        return
-    if within is None:
-        if isinstance(node, Record) and not isinstance(value, Default) and not (value is None and node.nullable):
-            raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar")
-        out[path] = value
-        return
-    if not within and path:
-        out[path] = {}
-    for name, each in within.items():
+        return {}
+    if isinstance(node, Leaf) or isinstance(value, Default):
+        return {path: value}
+
+    # A map is one value, unless it is the whole model.
+    parts = as_record(value)
+    if node.is_map and path:
+        return {path: value if parts is None else parts}
+
+    if parts is None:
+        if value is None and node.nullable:
+            return {path: None}
+        raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar")
+    if not parts and path:
+        return {path: {}}
+
+    values: dict[str, Any] = {}
+    for name, part in parts.items():
         below = join_path(path, name)
-        _flatten(each, find_field(schema, below), below, out, on_unknown, schema)
+        values |= _flatten(part, find_field(schema, below), below, schema=schema, on_unknown=on_unknown)
+    return values
 
 
 def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
@@ -501,23 +583,29 @@ def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknow
     Raises:
         ConfigInvalid: If a stored string is not valid for its field.
     """
-    out: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for path in sorted(texts):  # a record comes before its fields
         text = texts[path]
         node = find_field(schema, path)
         if node is None:
             on_unknown(path)
             continue
+
+        # `KeyRanges.field_texts` has turned invalid bytes into surrogates, which cannot be encoded.
         try:
             text.encode()
         except UnicodeEncodeError:
             raise ConfigInvalid(f"{path} is not UTF-8 text") from None
-        value = decode(text, node) if isinstance(node, Leaf) else json_or_text(text)
+
+        if isinstance(node, Leaf):
+            value = decode(text, node)
+        else:
+            value = json_or_text(text)
         try:
-            _flatten(conform(value, node, path), node, path, out, on_unknown, schema)
+            values |= _flatten(conform(value, node, path), node, path, schema=schema, on_unknown=on_unknown)
         except UsageError as error:
             raise ConfigInvalid(f"{path}: {error}") from error
-    return out
+    return values
 
 
 def nest(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -527,7 +615,7 @@ def nest(values: Mapping[str, Any]) -> dict[str, Any]:
         ConfigInvalid: If a path has both a value and fields below it.
     """
     tree: dict[str, Any] = {}
-    for path in sorted(values):
+    for path in sorted(values):  # a map comes before its entries
         *parents, last = path.split("/")
         node: Any = tree
         for name in parents:
@@ -539,7 +627,10 @@ def nest(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _copy_dicts(value: Any) -> Any:
-    return {name: _copy_dicts(each) for name, each in value.items()} if isinstance(value, dict) else value
+    """Copy nested dictionaries, so that `nest` can add entries without changing its input."""
+    if not isinstance(value, dict):
+        return value
+    return {name: _copy_dicts(entry) for name, entry in value.items()}
 
 
 # --- Building the model object
@@ -555,12 +646,14 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
     """
     if model is dict:
         return freeze(nest(values))
+
     if as_json:
         try:
-            values = {path: _to_json_types(each, leaf_at(schema, path).bytes_mode) for path, each in values.items()}
+            values = {path: _to_json_types(value, leaf_at(schema, path).bytes_mode) for path, value in values.items()}
         except ValueError:
             as_json = False  # `defaults` may contain any object
     tree = _apply_aliases(nest(values), schema)
+
     try:
         if schema.wraps_root and not tree:
             return freeze(model())
@@ -580,18 +673,25 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
         ConfigInvalid: If the values do not match the model.
         UsageError: If a value would not survive a round trip, such as a date in an untyped field.
     """
-    read = build_model(model, schema, stored)
+    read_back = build_model(model, schema, stored)
     requested = {path: value for path, value in requested.items() if path in stored and not isinstance(value, Default)}
     if not requested:
         return
+
+    # Build the instance that the caller meant, from its own objects instead of their stored form.
     typed = {path: conform(value, find_field(schema, path), path) for path, value in requested.items()}
     meant = build_model(model, schema, {**stored, **typed}, as_json=False)
-    actual, expected = (nest(flatten(each, schema, lambda _: None)) for each in (read, meant))
+
+    actual_tree = nest(flatten(read_back, schema, lambda _: None))
+    expected_tree = nest(flatten(meant, schema, lambda _: None))
     for path in requested:
-        got, wanted = value_at(actual, path), value_at(expected, path)
-        equals: object = type(got).__eq__
-        incomparable = type(got) is type(wanted) and equals is object.__eq__
-        if got != wanted and not incomparable:
+        actual = value_at(actual_tree, path)
+        expected = value_at(expected_tree, path)
+
+        # Two instances of a class without `__eq__` always differ, which proves nothing.
+        equals: object = type(actual).__eq__
+        incomparable = type(actual) is type(expected) and equals is object.__eq__
+        if actual != expected and not incomparable:
             raise UsageError(
                 f"{path}: this {type(requested[path]).__name__} would be read back as a different value; "
                 "declare its exact type in the model, or use JSON types"
@@ -600,12 +700,15 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
 
 def _apply_aliases(tree: Mapping[str, Any], schema: Record) -> dict[str, Any]:
     """Rename nested values to their aliases. `by_name` skips models with an ``__init__``, such as settings."""
-    found = {}
-    for name, each in tree.items():
+    renamed = {}
+    for name, value in tree.items():
         node = schema.fields.get(name)
-        below = _apply_aliases(each, node) if isinstance(node, Record) and isinstance(each, Mapping) else each
-        found[schema.aliases.get(name, name)] = below
-    return found
+        alias = schema.aliases.get(name, name)
+        if isinstance(node, Record) and isinstance(value, Mapping):
+            renamed[alias] = _apply_aliases(value, node)
+        else:
+            renamed[alias] = value
+    return renamed
 
 
 def _describe_error(error: Exception) -> str:
@@ -614,8 +717,13 @@ def _describe_error(error: Exception) -> str:
 
     if not isinstance(error, ValidationError):
         return str(error) or type(error).__name__
-    lines = [f"{'/'.join(map(str, e['loc']))}: {e['msg'].removeprefix('Value error, ')}" for e in error.errors()]
-    return "; ".join(line.removeprefix(": ") for line in lines)
+
+    lines = []
+    for problem in error.errors():
+        path = "/".join(map(str, problem["loc"]))
+        reason = problem["msg"].removeprefix("Value error, ")
+        lines.append(f"{path}: {reason}".removeprefix(": "))
+    return "; ".join(lines)
 
 
 _SAFE_CONTEXT: Final = {"gt", "ge", "lt", "le", "multiple_of", "expected", "min_length", "max_length", "class_name"}
@@ -635,39 +743,48 @@ def describe_rejection(error: Exception, schema: Record) -> str:
         return str(cause)
     if not isinstance(cause, ValidationError):
         return f"rejected with {type(cause).__name__}"
+
     lines = []
-    for each in cause.errors():
-        safe = each["type"] in get_args(ErrorType) and each.get("ctx", {}).keys() <= _SAFE_CONTEXT
-        reason = each["msg"] if safe else f"invalid value ({each['type']})"
-        lines.append(f"{_declared_path(each['loc'], schema)}: {reason}".removeprefix(": "))
-    return "; ".join(dict.fromkeys(lines))
+    for problem in cause.errors():
+        is_builtin = problem["type"] in get_args(ErrorType)
+        if is_builtin and problem.get("ctx", {}).keys() <= _SAFE_CONTEXT:
+            reason = problem["msg"]
+        else:
+            reason = f"invalid value ({problem['type']})"
+        lines.append(f"{_declared_path(problem['loc'], schema)}: {reason}".removeprefix(": "))
+    return "; ".join(dict.fromkeys(lines))  # without duplicates
 
 
 def _declared_path(location: tuple[int | str, ...], node: Node) -> str:
     """Return the leading part of an error's location that consists of the model's own field names."""
     if not location or not isinstance(node, Record):
         return ""
-    name = next((name for name in node.fields if location[0] in (name, node.aliases.get(name))), None)
-    return "" if name is None else f"{name}/{_declared_path(location[1:], node.fields[name])}".removesuffix("/")
+
+    for name, child in node.fields.items():
+        if location[0] in (name, node.aliases.get(name)):
+            return f"{name}/{_declared_path(location[1:], child)}".removesuffix("/")
+    return ""
 
 
 def freeze(value: Any) -> Any:
     """Return a copy of the value in which all dicts, lists and sets are read-only."""
     kind = type(value)
     if kind is dict:
-        return FrozenDict({name: freeze(each) for name, each in value.items()})
+        return FrozenDict({name: freeze(entry) for name, entry in value.items()})
     if kind is list:
         return FrozenList(map(freeze, value))
     if kind is tuple:
         return tuple(map(freeze, value))
     if kind is set:
         return FrozenSet(value)
+
+    # The class of a model may be frozen, so its fields are replaced without a normal assignment.
     if _is_pydantic(kind):
         value = copy.copy(value)  # it may be a field's shared default
         for attributes in (vars(value), value.model_extra or {}):
             attributes.update(freeze(attributes))
     elif is_dataclass(kind):
         value = copy.copy(value)
-        for name, each in (as_record(value) or {}).items():
-            object.__setattr__(value, name, freeze(each))
+        for name, attribute in (as_record(value) or {}).items():
+            object.__setattr__(value, name, freeze(attribute))
     return value

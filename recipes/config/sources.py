@@ -94,6 +94,7 @@ class Layers:
         values, _ = self._merge(texts)
         hinted = hinted_values(texts, self._hints)  # a hint may convert a value, but never refuses one
         requested = {path: value for path, value in requested.items() if path not in hinted}
+
         # A model with its own sources, such as settings, would hide an invalid value that this process overrides.
         unmasked = getattr(self.model, "__coord_stored_first__", None)
         if unmasked is not None:
@@ -104,6 +105,8 @@ class Layers:
         """Return the value and the source of each field, by path."""
         decoded = decode_fields(texts, self.schema, self._on_unknown)
         stored = Layer(STORED_ORIGIN, decoded | hinted_values(texts, self._hints))
+
+        # Only the stacked values show which maps and nested models are partly set, and need their defaults below.
         values, origins = _stack((*self._below, stored), self.schema)
         if defaults := _enclosing_defaults(values, self.schema):
             values, origins = _stack((*defaults, *self._below, stored), self.schema)
@@ -111,6 +114,7 @@ class Layers:
 
 
 def _stack(layers: Iterable[Layer], schema: Record) -> tuple[dict[str, Any], dict[str, str]]:
+    """Lay the layers over each other, lowest first. Return the value and the source of each field, by path."""
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     for layer in layers:
@@ -123,18 +127,18 @@ def _stack(layers: Iterable[Layer], schema: Record) -> tuple[dict[str, Any], dic
 
 def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any], schema: Record) -> list[str]:
     """Return the lower paths that a layer hides: the parts of a value that it replaces, and scalars that get parts."""
-    records = {parent for path in layer for parent in parent_paths(path)}
+    with_parts = {parent for path in layer for parent in parent_paths(path)}
 
-    def replaced(path: str) -> bool:
+    def replaces_whole(path: str) -> bool:
         node = find_field(schema, path)
         return layer[path] is None or not isinstance(node, Record) or node.is_map
 
-    return [
-        path
-        for path, value in below.items()
-        if (path in records and not isinstance(value, dict))
-        or any(parent in layer and replaced(parent) for parent in parent_paths(path))
-    ]
+    hidden = []
+    for path, value in below.items():
+        scalar_gets_parts = path in with_parts and not isinstance(value, dict)
+        if scalar_gets_parts or any(parent in layer and replaces_whole(parent) for parent in parent_paths(path)):
+            hidden.append(path)
+    return hidden
 
 
 def _enclosing_defaults(values: Mapping[str, Any], schema: Record) -> list[Layer]:
@@ -149,27 +153,32 @@ def _enclosing_defaults(values: Mapping[str, Any], schema: Record) -> list[Layer
     enclosing = {parent for path in values for parent in parent_paths(path)}
     for path in sorted(enclosing - values.keys(), reverse=True):
         node = find_field(schema, path)
-        if isinstance(node, Record) and node.default is not None:
-            try:
-                layers.append(
-                    Layer(MODEL_ORIGIN, flatten({path: _given_fields(node.default())}, schema, lambda _: None))
-                )
-            except Exception as error:  # a default factory may raise anything
-                raise ConfigInvalid(f"{path}: its default cannot be created: {error!r}") from error
+        if not isinstance(node, Record) or node.default is None:
+            continue
+
+        try:
+            given = _given_fields(node.default())
+            layers.append(Layer(MODEL_ORIGIN, flatten({path: given}, schema, lambda _: None)))
+        except Exception as error:  # a default factory may raise anything
+            raise ConfigInvalid(f"{path}: its default cannot be created: {error!r}") from error
     return layers
 
 
 def _given_fields(default: Any) -> dict[str, Any]:
     """Return the entries of a map, or the fields in which an instance differs from the defaults of its class."""
-    found = as_record(default) or {}
+    values = as_record(default) or {}
     if is_dataclass(default):
         return {
-            each.name: found[each.name]
-            for each in fields(default)
-            if found.get(each.name, each.default) is not each.default
+            declared.name: values[declared.name]
+            for declared in fields(default)
+            if values.get(declared.name, declared.default) is not declared.default
         }
-    given = None if hasattr(default, "root") else getattr(default, "model_fields_set", None)
-    return {name: value for name, value in found.items() if given is None or name in given}
+
+    # pydantic records which fields were passed. A map has no such record, and that of a `RootModel` names only `root`.
+    given = getattr(default, "model_fields_set", None)
+    if given is None or hasattr(default, "root"):
+        return values
+    return {name: value for name, value in values.items() if name in given}
 
 
 def schema_with_defaults(model: Any, defaults: Any) -> Record:
@@ -180,6 +189,7 @@ def schema_with_defaults(model: Any, defaults: Any) -> Record:
     """
     if model is not dict or defaults is None:
         return schema_of(model)
+
     try:
         schema = schema_like(nest(read_defaults(defaults, UNTYPED).values))
     except ConfigInvalid as error:
@@ -190,15 +200,16 @@ def schema_with_defaults(model: Any, defaults: Any) -> Record:
 
 def _document_fields(document: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
     """Like `flatten`, but also split untyped mappings, so that a section of a file is merged with its defaults."""
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for path, value in flatten(document, schema, on_unknown).items():
         node = find_field(schema, path)
         untyped = isinstance(node, Record) and node.is_map and node.entries is None and not node.via_alias
         if untyped and isinstance(value, dict) and value and all(map(is_path_segment, value)):
-            found |= _document_fields({f"{path}/{name}": each for name, each in value.items()}, schema, on_unknown)
+            entries = {f"{path}/{name}": entry for name, entry in value.items()}
+            values |= _document_fields(entries, schema, on_unknown)
         else:
-            found[path] = value
-    return found
+            values[path] = value
+    return values
 
 
 def read_layers(
@@ -210,12 +221,17 @@ def read_layers(
     on_unknown: OnUnknownField,
 ) -> Layers:
     """Read the defaults, the file and the environment, omitting those that are None."""
-    below = [] if defaults is None else [read_defaults(defaults, schema)]
+    below = []
+    if defaults is not None:
+        below.append(read_defaults(defaults, schema))
+
     hints: Hints = {}
     if file is not None:
-        below.append(read_file(file, schema))
+        file_layer = read_file(file, schema)
+        below.append(file_layer)
         if model is dict:
-            hints = hints_of(below[-1].values, schema)
+            hints = hints_of(file_layer.values, schema)
+
     if env_prefix is not None:
         below.append(read_environment(env_prefix, schema, hints))
     return Layers(model, schema, tuple(below), on_unknown, hints)
@@ -247,9 +263,11 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
         ConfigInvalid: If its contents are invalid.
     """
     path = Path(file)
-    found = load_file(path)
+    document = load_file(path)
+
+    warn_unknown = partial(logger.warning, "%s: unknown field %r", path)
     try:
-        return Layer("file", _document_fields(found, schema, partial(logger.warning, "%s: unknown field %r", path)))
+        return Layer("file", _document_fields(document, schema, warn_unknown))
     except (ConfigInvalid, UsageError) as error:
         raise ConfigInvalid(f"{path}: {error}") from error
 
@@ -257,7 +275,7 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
 def load_file(path: Path) -> Mapping[Any, Any]:
     """Parse a TOML, JSON or YAML file. See `read_file` for the errors."""
     try:
-        found = _parse_file(path, path.read_text(encoding="utf-8"))
+        document = _parse_file(path, path.read_text(encoding="utf-8"))
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from error
     except UsageError:
@@ -265,9 +283,10 @@ def load_file(path: Path) -> Mapping[Any, Any]:
     # The YAML parser's exceptions share no base class with those of the other parsers.
     except Exception as error:
         raise ConfigInvalid(f"{path}: {error}") from error
-    if not isinstance(found, Mapping):
-        raise ConfigInvalid(f"{path}: the file must contain a mapping, got {type(found).__name__}")
-    return found
+
+    if not isinstance(document, Mapping):
+        raise ConfigInvalid(f"{path}: the file must contain a mapping, got {type(document).__name__}")
+    return document
 
 
 def _parse_file(path: Path, text: str) -> Any:
@@ -291,12 +310,14 @@ def read_environment(prefix: str, schema: Record, hints: Hints) -> Layer:
         ConfigInvalid: If a variable is not valid for its field.
     """
     check_text(prefix, "env_prefix")
+
     texts: dict[str, str] = {}
     for name, text in os.environ.items():
         if name.startswith(prefix):
             path = _variable_path(name.removeprefix(prefix).split("__"), schema)
             if path is not None:
                 texts[path] = text
+
     # Unknown variables are ignored: the environment is shared with other programs.
     return Layer("environment", decode_fields(texts, schema, lambda _: None) | hinted_values(texts, hints))
 
@@ -306,6 +327,10 @@ def _variable_path(words: list[str], schema: Record) -> str | None:
     path: list[str] = []
     for word in words:
         node = find_field(schema, "/".join(path)) if path else schema
-        known = node.fields if isinstance(node, Record) else {}
-        path.append(next((name for name in known if name.lower() == word.lower()), word.lower()))
-    return "/".join(path) if all(path) else None
+        declared = node.fields if isinstance(node, Record) else {}
+        matches = [name for name in declared if name.lower() == word.lower()]
+        path.append(matches[0] if matches else word.lower())
+
+    if not all(path):  # a name such as APP_DB__ has an empty segment
+        return None
+    return "/".join(path)

@@ -10,11 +10,15 @@ def resolve_alias(kind: Any) -> Any:
     alias = get_origin(kind) or kind
     if not _is_alias(alias) or _may_contain(alias.__value__, alias, ()):
         return kind
-    value, arguments = alias.__value__, dict(zip(alias.__type_params__, get_args(kind), strict=False))
+
+    # Substitute the arguments of a generic alias: with ``type Names[T] = list[T]``, ``Names[str]`` is ``list[str]``.
+    value = alias.__value__
+    arguments = dict(zip(alias.__type_params__, get_args(kind), strict=False))
     if isinstance(value, TypeVar):
         value = arguments.get(value, value)
     elif arguments and (parameters := getattr(value, "__parameters__", ())):
-        value = value[tuple(arguments.get(each, Any) for each in parameters)]
+        value = value[tuple(arguments.get(parameter, Any) for parameter in parameters)]
+
     return resolve_alias(value)
 
 
@@ -23,10 +27,19 @@ def _is_alias(kind: Any) -> bool:
 
 
 def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
+    """Return whether a type refers to `alias`, or has a forward reference that might."""
     origin: Any = get_origin(kind) or kind
     if origin is alias or isinstance(kind, str | ForwardRef):
         return True
-    parts = () if get_origin(kind) is Literal else get_args(kind)[: 1 if origin is Annotated else None]
+
+    # The values of a `Literal` and the metadata of `Annotated` are not types, even if they are strings.
+    parts = get_args(kind)
+    if get_origin(kind) is Literal:
+        parts = ()
+    elif origin is Annotated:
+        parts = parts[:1]
+
     if _is_alias(origin) and origin not in visited:
-        parts, visited = (*parts, origin.__value__), (*visited, origin)
-    return any(_may_contain(each, alias, visited) for each in parts)
+        parts = (*parts, origin.__value__)
+        visited = (*visited, origin)
+    return any(_may_contain(part, alias, visited) for part in parts)

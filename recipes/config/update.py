@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from coord._core.keys import as_text
-from coord._core.model import Default, KeyValue, RangeResult, TxnResult
+from coord._core.model import Default, KeyValue, TxnResult
 from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, RequestTooLarge, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
@@ -58,11 +58,13 @@ def requested_values(changes: Any, current: Any, schema: Record) -> dict[str, An
     def refuse(path: str) -> None:
         raise UsageError(f"the model has no field {path!r}")
 
-    found = flatten(changes, schema, refuse)
+    values = flatten(changes, schema, refuse)
     if isinstance(changes, Mapping) or current is None:
-        return found
+        return values
+
+    # An instance has all fields. Storing the unchanged ones would copy the values of other sources into the store.
     before = flatten(current, schema, refuse)
-    return {path: value for path, value in found.items() if path not in before or before[path] != value}
+    return {path: value for path, value in values.items() if path not in before or before[path] != value}
 
 
 def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: Record) -> dict[str, str]:
@@ -76,6 +78,7 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
         node = find_field(schema, path)
         if isinstance(node, Record) and not node.is_map and value == {}:
             continue  # none of its fields has changed
+
         clear_path(after, path)
         if not isinstance(value, Default):
             _check_writable(path, schema)
@@ -84,8 +87,10 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
 
 
 def _check_writable(path: str, schema: Record) -> None:
+    """Raise `UsageError` if a path is below a field whose type is an alias."""
     for parent in parent_paths(path):
-        if isinstance(node := find_field(schema, parent), Record) and node.via_alias:
+        node = find_field(schema, parent)
+        if isinstance(node, Record) and node.via_alias:
             raise UsageError(f"{path}: assign {parent} as a whole, because its type is an alias")
 
 
@@ -102,18 +107,20 @@ def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> 
     for path, text in changes.items():
         if not (isinstance(path, str) and all(path.split("/")) and isinstance(text, str | None)):
             raise UsageError(f"expected a field path with a str or None, got {path!r}: {text!r}")
+
+    # Make room first, so that one change cannot remove the value of another.
     after = dict(texts)
     for path, text in changes.items():
         if text is None or isinstance(json_or_text(text), dict | None):
             _remove_keys(after, path)
+
         for parent in parent_paths(path):
-            if (
-                parent in after
-                and not _remove_entry(after, parent, path)
-                and after[parent] == "null"
-                and text is not None
-            ):
+            if parent not in after:
+                continue
+            is_object = _remove_entry(after, parent, path)
+            if not is_object and after[parent] == "null" and text is not None:
                 del after[parent]
+
     return after | {path: text for path, text in changes.items() if text is not None}
 
 
@@ -121,21 +128,29 @@ def clear_path(texts: dict[str, str], path: str) -> None:
     """Make room for a new value: remove everything at and below a path, and any scalar above it."""
     _remove_keys(texts, path)
     for parent in parent_paths(path):
-        if parent in texts and not _remove_entry(texts, parent, path):
+        if parent not in texts:
+            continue
+        is_object = _remove_entry(texts, parent, path)
+        if not is_object:
             del texts[parent]
 
 
 def _remove_keys(texts: dict[str, str], path: str) -> None:
-    for stored in [each for each in texts if each == path or each.startswith(path + "/")]:
-        del texts[stored]
+    """Remove the raw values at and below a path."""
+    for stored in list(texts):
+        if stored == path or stored.startswith(path + "/"):
+            del texts[stored]
 
 
 def _remove_entry(texts: dict[str, str], parent: str, path: str) -> bool:
     """Remove a path from the JSON object that is stored at one of its parents. Return False if that is no object."""
-    whole = node = json_or_text(texts[parent])
+    whole = json_or_text(texts[parent])
     *names, last = path.removeprefix(parent + "/").split("/")
+
+    node = whole
     for name in names:
         node = node.get(name) if isinstance(node, dict) else None
+
     if isinstance(node, dict) and last in node:
         del node[last]
         texts[parent] = json.dumps(whole, ensure_ascii=False, separators=(",", ":"))
@@ -164,13 +179,17 @@ class Snapshot:
     @property
     def recorded_texts(self) -> Mapping[str, str]:
         """The raw values in the newest history entry. They differ from `texts` after edits made outside coord."""
-        entry = None if self.last_entry is None else parse_entry(self.last_entry)
+        if self.last_entry is None:
+            return {}
+
+        entry = parse_entry(self.last_entry)
         return {} if entry is None else entry.texts
 
     @property
     def last_modified(self) -> int:
         """The revision of the latest change, or 0 if nothing is stored."""
-        return max((item.mod_revision for item in (*self.items.values(), self.last_entry) if item), default=0)
+        items = (*self.items.values(), self.last_entry)
+        return max((item.mod_revision for item in items if item is not None), default=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,17 +211,25 @@ async def read_snapshot(keys: KeyRanges, retrier: Retrier) -> Snapshot:
     Raises:
         CallTimeout, RequestRefused, ClusterReset, ClosedError: If the request fails.
     """
-    found = await retrier.txn(Txn(then=_read_operations(keys)))
-    return _snapshot(keys, found.range(0), found.range(1))
+    response = await retrier.txn(Txn(then=_read_operations(keys)))
+    return _snapshot(keys, response)
 
 
 def _read_operations(keys: KeyRanges) -> tuple[Op, ...]:
-    return (Get(keys.prefix, keys.end), Get(keys.entry_key(0), keys.history_end, limit=1, order=Order.DESCEND))
+    """Return the reads that `_snapshot` needs."""
+    read_fields = Get(keys.prefix, keys.end)
+    read_last_entry = Get(keys.entry_key(0), keys.history_end, limit=1, order=Order.DESCEND)
+    return (read_fields, read_last_entry)
 
 
-def _snapshot(keys: KeyRanges, fields: RangeResult, history: RangeResult) -> Snapshot:
+def _snapshot(keys: KeyRanges, response: TxnResult) -> Snapshot:
+    """Build a snapshot from a response that begins with the results of `_read_operations`."""
+    fields = response.range(0)
+    last_entry = response.range(1).first
     items = {item.key: item for item in fields.items if not item.lease}  # as in `KeyRanges.field_texts`
-    return Snapshot(fields.header.revision, items, keys.field_texts(fields.items), history.first)
+    return Snapshot(
+        revision=fields.header.revision, items=items, texts=keys.field_texts(fields.items), last_entry=last_entry
+    )
 
 
 @dataclass
@@ -239,61 +266,99 @@ class Update:
             raise
 
     async def _apply(self, transform: Transform) -> AppliedChange:
+        """Send the change until it is applied, or until there is nothing left to write."""
         retrier = self._retrier
-        seen = await read_snapshot(self._keys, retrier)
-        while (texts := transform(seen)) != seen.texts or self._attempts:
-            number, answer = await self._send(seen, texts, changed_fields(seen.recorded_texts, seen.texts))
-            change = AppliedChange(seen.texts, texts, answer.header.revision)
-            if answer.succeeded:
+        snapshot = await read_snapshot(self._keys, retrier)
+
+        while True:
+            texts = transform(snapshot)
+
+            # While an earlier request may still be applied, even an unchanged state is written, to rule that out.
+            if texts == snapshot.texts and not self._attempts:
+                return AppliedChange(before=snapshot.texts, after=texts, revision=snapshot.last_modified)
+
+            edited = changed_fields(snapshot.recorded_texts, snapshot.texts)
+            number, response = await self._send(snapshot, texts, edited)
+            change = AppliedChange(before=snapshot.texts, after=texts, revision=response.header.revision)
+            if response.succeeded:
                 return change
+
+            # The conflict may be with our own request, whose response was lost.
             if retrier.in_doubt:
                 self._attempts.append((number, change))
-            if (own := self._find_own_entry(answer.range(2).items)) is not None:
-                return own
-            previous, seen = seen, _snapshot(self._keys, answer.range(0), answer.range(1))
-            if seen.last_entry is not None and seen.last_entry.mod_revision > previous.revision:
-                # Another client has appended to the history, so the earlier requests can no longer succeed.
-                retrier.in_doubt, self._attempts = False, []
-        return AppliedChange(seen.texts, texts, seen.last_modified)
+            own_change = self._find_own_entry(self._later_entries(response))
+            if own_change is not None:
+                return own_change
 
-    async def _send(self, seen: Snapshot, texts: Mapping[str, str], edited: Sequence[str]) -> tuple[int, TxnResult]:
+            # Start over from the state that the failed transaction has read.
+            previous = snapshot
+            snapshot = _snapshot(self._keys, response)
+            if snapshot.last_entry is not None and snapshot.last_entry.mod_revision > previous.revision:
+                # Another client has appended to the history, so the earlier requests can no longer succeed.
+                retrier.in_doubt = False
+                self._attempts = []
+
+    async def _send(self, snapshot: Snapshot, texts: Mapping[str, str], edited: Sequence[str]) -> tuple[int, TxnResult]:
         """Send the change, and return the number of its history entry and the response.
 
         The fields that were `edited` outside coord get an entry of their own before it, if that fits in the request.
         """
-        retrier, number = self._retrier, self._last_number(seen) + (2 if edited else 1)
+        retrier = self._retrier
+        number = self._last_number(snapshot) + 1
+        if edited:
+            number += 1
+
         try:
-            answer, _ = await retrier.resolve(self._request(seen, texts, number, edited), in_doubt=retrier.in_doubt)
+            request = self._request(snapshot, texts, number, edited)
+            response, _ = await retrier.resolve(request, in_doubt=retrier.in_doubt)
         except RequestTooLarge as error:
-            name, size = as_text(self._keys.prefix), len(encode_entry(self._metadata, (), texts))
+            name = as_text(self._keys.prefix)
+            size = len(encode_entry(self._metadata, (), texts))
             subject = f"the configuration {name!r} ({len(texts):,} fields, {size / 1024:,.0f} KiB)"
             if not edited:
                 message = f"{subject} does not fit in one request together with the changed fields: {error}"
                 raise RequestTooLarge(message, **error.facts) from error
-            number, answer = await self._send(seen, texts, ())
-            if answer.succeeded or retrier.in_doubt:
-                logger.warning("%s is too large to give an edit made outside coord its own history entry", subject)
-        return number, answer
 
-    def _request(self, seen: Snapshot, texts: Mapping[str, str], number: int, edited: Sequence[str]) -> Txn:
+            number, response = await self._send(snapshot, texts, edited=())
+            if response.succeeded or retrier.in_doubt:
+                logger.warning("%s is too large to give an edit made outside coord its own history entry", subject)
+        return number, response
+
+    def _request(self, snapshot: Snapshot, texts: Mapping[str, str], number: int, edited: Sequence[str]) -> Txn:
+        """Return the transaction that writes the changed fields, and the history entry with this number."""
         keys = self._keys
-        changed = changed_fields(seen.texts, texts)
-        ops: list[Op] = [
-            Put(keys.field_key(path), texts[path].encode("utf-8", "surrogateescape"))
-            if path in texts
-            else Delete(keys.field_key(path))
-            for path in changed
-        ]
+        changed = changed_fields(snapshot.texts, texts)
+
+        ops: list[Op] = []
+        for path in changed:
+            if path in texts:
+                ops.append(Put(keys.field_key(path), texts[path].encode("utf-8", "surrogateescape")))
+            else:
+                ops.append(Delete(keys.field_key(path)))
+
+        # Append to the history, and delete the entries that no longer fit.
         if self._keep > 1 and edited:
-            ops.append(Put(keys.entry_key(number - 1), encode_entry(self._metadata, edited, seen.texts, seen.revision)))
+            edit_entry = encode_entry(self._metadata, edited, snapshot.texts, found_at=snapshot.revision)
+            ops.append(Put(keys.entry_key(number - 1), edit_entry))
         ops.append(Put(keys.entry_key(number), encode_entry(self._metadata, changed, texts)))
         if number > self._keep:
             ops.append(Delete(keys.entry_key(0), keys.entry_key(number - self._keep + 1)))
-        first = min([number, *(tried for tried, _ in self._attempts)])
-        otherwise = (*_read_operations(keys), Get(keys.entry_key(first), keys.history_end))
-        return Txn(self._conditions(seen, changed), group_operations(tuple(ops)), otherwise)
 
-    def _conditions(self, seen: Snapshot, changed: Sequence[str]) -> tuple[Compare, ...]:
+        # After a conflict, read the new state, and every entry that one of our requests may have written.
+        first = min([number, *(tried for tried, _ in self._attempts)])
+        read_later_entries = Get(keys.entry_key(first), keys.history_end)
+        return Txn(
+            compares=self._conditions(snapshot, changed),
+            then=group_operations(tuple(ops)),
+            otherwise=(*_read_operations(keys), read_later_entries),
+        )
+
+    @staticmethod
+    def _later_entries(response: TxnResult) -> Sequence[KeyValue]:
+        """Return the result of `read_later_entries` in the response to a `_request` that has failed."""
+        return response.range(2).items
+
+    def _conditions(self, snapshot: Snapshot, changed: Sequence[str]) -> tuple[Compare, ...]:
         """Return the conditions that no key has been written or deleted since the snapshot.
 
         A range comparison cannot detect a deletion, so fields are compared individually, up to `MAX_OPERATIONS`,
@@ -301,23 +366,25 @@ class Update:
         is the same as if it had been deleted immediately afterwards.
         """
         keys = self._keys
-        newer = seen.revision + 1
-        changing = {keys.field_key(path) for path in changed}
-        compared = sorted(seen.items.values(), key=lambda item: item.key not in changing)[:MAX_OPERATIONS]
-        return (
-            Compare(keys.prefix, Attribute.MOD, Relation.LESS, newer, keys.end),
-            Compare(keys.entry_key(0), Attribute.MOD, Relation.LESS, newer, keys.history_end),
-            *(Compare(item.key, Attribute.MOD, Relation.EQUAL, item.mod_revision) for item in compared),
-        )
+        newer = snapshot.revision + 1
+        no_new_field = Compare(keys.prefix, Attribute.MOD, Relation.LESS, newer, range_end=keys.end)
+        no_new_entry = Compare(keys.entry_key(0), Attribute.MOD, Relation.LESS, newer, range_end=keys.history_end)
 
-    def _last_number(self, seen: Snapshot) -> int:
+        changing = {keys.field_key(path) for path in changed}
+        compared = sorted(snapshot.items.values(), key=lambda item: item.key not in changing)[:MAX_OPERATIONS]
+        not_deleted = [Compare(item.key, Attribute.MOD, Relation.EQUAL, item.mod_revision) for item in compared]
+        return (no_new_field, no_new_entry, *not_deleted)
+
+    def _last_number(self, snapshot: Snapshot) -> int:
         """Return the number of the newest history entry, or 0 if there is none."""
-        last = 0 if seen.last_entry is None else self._keys.entry_number(seen.last_entry.key)
-        if seen.last_entry is not None and not last:
-            raise ConfigInvalid(
-                f"{seen.last_entry.key!r} is in the history range but is not a history entry; delete it", revision=0
-            )
-        return last
+        if snapshot.last_entry is None:
+            return 0
+
+        key = snapshot.last_entry.key
+        number = self._keys.entry_number(key)
+        if not number:
+            raise ConfigInvalid(f"{key!r} is in the history range but is not a history entry; delete it", revision=0)
+        return number
 
     def _find_own_entry(self, later: Sequence[KeyValue]) -> AppliedChange | None:
         """Return the change applied by an earlier request whose response was lost, or None if none succeeded.
@@ -331,8 +398,10 @@ class Update:
             if is_written_by(item, self._metadata):
                 entry = parse_entry(item)
                 assert entry is not None  # this update wrote it
-                made = [each for _, each in self._attempts if each.after == entry.texts]
-                return replace(made[0], revision=item.mod_revision)
+                matching = [change for _, change in self._attempts if change.after == entry.texts]
+                return replace(matching[0], revision=item.mod_revision)
+
+        # Other updates may already have trimmed our entry from the history.
         if later and any(tried < self._keys.entry_number(later[0].key) for tried, _ in self._attempts):
             raise OutcomeUnknown("the history is too short to determine whether the change was applied")
         return None
@@ -342,4 +411,4 @@ def group_operations(ops: tuple[Op, ...]) -> tuple[Op, ...]:
     """Nest the operations in transactions if there are too many for one level."""
     if len(ops) <= MAX_OPERATIONS:
         return ops
-    return tuple(Txn((), ops[start : start + MAX_OPERATIONS]) for start in range(0, len(ops), MAX_OPERATIONS))
+    return tuple(Txn(then=ops[start : start + MAX_OPERATIONS]) for start in range(0, len(ops), MAX_OPERATIONS))
