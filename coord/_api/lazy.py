@@ -20,18 +20,32 @@ def load_attribute(module: str, name: str) -> Any:
     origins = ORIGINS[module]
     if name == "__all__":
         return list(origins)
+
     if name in origins:
         origin, attribute = origins[name]
-        if origin == "coord":
+        if origin == "coord":  # a submodule, such as `coord.errors`
             return importlib.import_module(f"coord.{attribute}")
-        return vars(sys.modules[module]).setdefault(name, getattr(importlib.import_module(origin), attribute))
+
+        # Store the value in the module, so that later lookups do not reach its `__getattr__`.
+        value = getattr(importlib.import_module(origin), attribute)
+        return vars(sys.modules[module]).setdefault(name, value)
+
     if module == "coord" and name in ("aio", "integrations", "testing"):
         return importlib.import_module(f"coord.{name}")
-    of_client = "default_client" in origins and name in ("watch", "get", "put", "delete", "range", "txn")
-    advice = f"it is a method of the client: {module}.default_client().{name}(...)" if of_client else None
+
+    advice = None
+    if "default_client" in origins and name in ("watch", "get", "put", "delete", "range", "txn"):
+        advice = f"it is a method of the client: {module}.default_client().{name}(...)"
     raise missing_attribute(f"module {module!r}", name, advice)
 
 
 def lazy_attributes(module: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
     """Return ``__getattr__`` and ``__dir__`` for a public module."""
-    return (lambda name: load_attribute(module, name)), (lambda: list(ORIGINS[module]))
+
+    def get_attribute(name: str) -> Any:
+        return load_attribute(module, name)
+
+    def list_names() -> list[str]:
+        return list(ORIGINS[module])
+
+    return get_attribute, list_names

@@ -46,19 +46,22 @@ def is_async(function: object, takes: Sequence[str] | None = None) -> bool:
     """
     if not callable(function):
         raise UsageError(f"{function!r} is not a function")
+
     candidates = _candidates(function)
-    if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates):
-        raise UsageError(f"{function!r} is a generator function; calling it does not run its body")
+    for candidate in candidates:
+        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
+            raise UsageError(f"{function!r} is a generator function; calling it does not run its body")
     if takes is not None:
         check_arguments(function, takes)
+
     # `inspect` overlooks the marker that `unittest.mock` and asgiref set.
-    marked = any(getattr(each, "__dict__", {}).get("_is_coroutine") for each in candidates)
-    return marked or any(inspect.iscoroutinefunction(each) for each in candidates)
+    marked = any(getattr(candidate, "__dict__", {}).get("_is_coroutine") for candidate in candidates)
+    return marked or any(inspect.iscoroutinefunction(candidate) for candidate in candidates)
 
 
 def wraps_async(function: Any) -> bool:
     """Return whether a coroutine function is behind `functools.wraps`. Only a call shows what the wrapper returns."""
-    return any(is_async(inspect.unwrap(each, stop=is_async)) for each in _candidates(function))
+    return any(is_async(inspect.unwrap(candidate, stop=is_async)) for candidate in _candidates(function))
 
 
 def _candidates(function: Callable[..., object]) -> list[Callable[..., object]]:
@@ -66,18 +69,24 @@ def _candidates(function: Callable[..., object]) -> list[Callable[..., object]]:
     target = function
     while isinstance(target, partial):
         target = target.func
-    return [] if _has_mock_code(target) else [function, target, type(target).__call__]
+
+    if _has_mock_code(target):
+        return []
+    return [function, target, type(target).__call__]
 
 
 def _has_mock_code(function: object) -> bool:
     """Return whether this is a mock with a function as its spec, whose code object `inspect` would misread."""
-    return not isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
+    code = getattr(function, "__code__", None)
+    return not isinstance(getattr(code, "co_flags", 0), int)
 
 
 def _signature(function: Callable[..., object], *, follow_wrapped: bool) -> inspect.Signature | None:
     """Return the signature, or None for builtins and mocks that have none."""
     try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped) if _candidates(function) else None
+        if not _candidates(function):
+            return None
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
     except (TypeError, ValueError):
         return None
 
@@ -85,8 +94,10 @@ def _signature(function: Callable[..., object], *, follow_wrapped: bool) -> insp
 def check_arguments(function: Callable[..., Any], takes: Sequence[str], keywords: Collection[str] = ()) -> None:
     """Raise `UsageError` unless a function accepts these arguments. A failed background call is only logged."""
     # A decorator may supply arguments itself, so the signature of the function that it wraps proves nothing.
-    if (signature := _signature(function, follow_wrapped=False)) is None:
+    signature = _signature(function, follow_wrapped=False)
+    if signature is None:
         return
+
     try:
         signature.bind(*takes, **dict.fromkeys(keywords))
     except TypeError as error:
@@ -97,7 +108,9 @@ def check_arguments(function: Callable[..., Any], takes: Sequence[str], keywords
 def parameters(function: Callable[..., Any]) -> list[str]:
     """Return a function's parameter names, or no names for a builtin without a signature."""
     signature = _signature(function, follow_wrapped=True)
-    return [] if signature is None else list(signature.parameters)
+    if signature is None:
+        return []
+    return list(signature.parameters)
 
 
 def check_function(function: object, takes: Sequence[str] | None = None) -> None:
@@ -219,7 +232,9 @@ def completed(function: object, result: R) -> R:
 
 async def async_completed(function: object, result: object) -> object:
     """Like `completed`, but an awaitable result is awaited first."""
-    return _value(function, await result) if isinstance(result, Awaitable) else completed(function, result)
+    if isinstance(result, Awaitable):
+        return _value(function, await result)
+    return completed(function, result)
 
 
 def _value(function: object, result: R) -> R:

@@ -37,6 +37,8 @@ def seconds(value: Duration, name: str) -> float:
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(number, str) and re.fullmatch(f"(?:{_TERM})+", number):
         number = sum(float(amount) * _UNITS[unit] for amount, unit in re.findall(_TERM, number))
+
+    # `not number >= 0` also rejects NaN.
     if isinstance(number, bool) or not isinstance(number, (int, float)) or not number >= 0:
         raise UsageError(f"{name} must be seconds (0 or more), a timedelta or a string such as '1h30m', got {value!r}")
     return float(min(number, LONGEST))
@@ -64,8 +66,11 @@ def timeout_seconds(timeout: Timeout, default: float | None) -> float | None:
         return default
     if timeout is None:
         return None
+
     number = seconds(timeout, "timeout")
-    return None if number >= LONGEST_TIMEOUT else number
+    if number >= LONGEST_TIMEOUT:
+        return None
+    return number
 
 
 def waits(timeout: Timeout) -> bool:
@@ -76,4 +81,6 @@ def waits(timeout: Timeout) -> bool:
 def at_least_zero(timeout: Timeout) -> Timeout:
     """Replace a negative timeout with 0, as `threading.Event.wait` does. Deadline arithmetic yields such values."""
     number = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    return 0 if isinstance(number, (int, float)) and number < 0 else timeout
+    if isinstance(number, (int, float)) and number < 0:
+        return 0
+    return timeout

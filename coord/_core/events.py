@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from coord._core.atomic import AtomicFlag
 from coord._core.callables import call_listener, check_inline
 from coord._core.clock import now
 from coord._core.logs import SafeLogger
@@ -120,6 +121,7 @@ listeners: Final[list[Listener]] = []
 """All listeners. Emitters check this before building an event."""
 
 _postponed: Final[deque[tuple[AnyEvent, list[Listener]]]] = deque()
+"""Events that arose during a garbage collection, each with its listeners. The next `emit` delivers them."""
 
 
 def add_listener(function: Listener) -> Callable[[], None]:
@@ -135,6 +137,7 @@ def add_listener(function: Listener) -> Callable[[], None]:
         UsageError: If it is not a plain function of one argument.
     """
     check_inline(function, ["event"])
+
     listener = partial(function)  # a unique key, since the same function may be added twice
     listeners.append(listener)
 
@@ -146,15 +149,17 @@ def add_listener(function: Listener) -> Callable[[], None]:
 
 
 def emit(event: AnyEvent) -> None:
-    """Call all listeners."""
+    """Call all listeners, first with any postponed events."""
     with suppress(IndexError):  # another thread may take the last one
         while _postponed:
             _call(*_postponed.popleft())
+
     _call(event, list(listeners))
 
 
-def _call(event: AnyEvent, chosen: list[Listener]) -> None:
-    for listener in chosen:
+def _call(event: AnyEvent, recipients: list[Listener]) -> None:
+    """Pass an event to those recipients that have not been removed since, and log their exceptions."""
+    for listener in recipients:
         try:
             if listener in listeners:
                 call_listener(listener, event)
@@ -172,20 +177,22 @@ def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
 
     The returned function takes the event's class and last field, and notifies the same listeners.
     """
-    told, began, untold = list(listeners), now(), [True]
-    _call(Acquired(kind, name, fence, waited), told)
+    recipients = list(listeners)
+    began = now()
+    end_emitted = AtomicFlag()  # a release may race with a loss
+    _call(Acquired(kind, name, fence, waited), recipients)
 
     def emit_end(event: type[Released] | type[Lost], how: str) -> None:
-        try:
-            untold.pop()  # only one of two racing threads succeeds
-        except IndexError:
+        if not end_emitted.try_set():
             return
-        ended = event(kind, name, fence, now() - began, how)
+
+        held = now() - began
+        ended = event(kind, name, fence, held, how)  # positional: the classes name their last field differently
         if how == "dropped":
             # Garbage collection may interrupt a listener that holds a lock, so defer this event until the next one.
             # That happens soon, because the keeper deletes the key immediately.
-            _postponed.append((ended, told))
+            _postponed.append((ended, recipients))
         else:
-            _call(ended, told)
+            _call(ended, recipients)
 
     return emit_end

@@ -82,13 +82,14 @@ def call_in_child(callback: Callable[[], object]) -> None:
 
 def block_forks() -> None:
     """Mark the start of a DNS lookup or an import. Blocks while another thread forks."""
-    me = threading.get_ident()
-    _blocking_threads.add(me)
-    # The forking thread itself can get here from a fork hook or a finalizer.
-    while _forking_thread and _forking_thread != me:
-        _blocking_threads.discard(me)
+    this_thread = threading.get_ident()
+    _blocking_threads.add(this_thread)  # before the check, so that a fork that begins after it waits for us
+
+    # Step back while another thread forks. The forking thread itself can get here from a fork hook or a finalizer.
+    while _forking_thread and _forking_thread != this_thread:
+        _blocking_threads.discard(this_thread)
         time.sleep(0.0005)  # an Event could deadlock a signal handler that makes a call or forks
-        _blocking_threads.add(me)
+        _blocking_threads.add(this_thread)
 
 
 def unblock_forks() -> None:
@@ -107,10 +108,12 @@ def blocked() -> Iterator[None]:
 
 
 def _before_fork() -> None:
+    """Keep other threads out of `blocked`, and wait for those that are inside."""
     global _forking_thread
     _forking_thread = threading.get_ident()
-    end = time.monotonic() + BLOCK_SECONDS
-    while _blocking_threads - {_forking_thread} and time.monotonic() < end:
+
+    deadline = time.monotonic() + BLOCK_SECONDS
+    while _blocking_threads - {_forking_thread} and time.monotonic() < deadline:
         time.sleep(0.0002)
 
 
@@ -120,16 +123,19 @@ def _after_fork_in_parent() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Start a new generation, close the parent's sockets, and reset everything that has registered."""
     global _generation, _pid, reset_lock, _forking_thread
     _generation += 1
     _pid = os.getpid()
     reset_lock = threading.RLock()
     _forking_thread = 0
     _blocking_threads.clear()
-    for each in list(_sockets):
-        if each.fileno() >= 0:
+
+    for connection in list(_sockets):
+        if connection.fileno() >= 0:
             with suppress(OSError):  # before a late reset, a daemon may have closed it
-                os.close(each.detach())  # gevent may defer `close` until its loop runs
+                os.close(connection.detach())  # gevent may defer `close` until its loop runs
+
     for inherited in list(_objects):
         inherited.after_fork()
     for callback in _callbacks:
@@ -140,12 +146,14 @@ def _reset_late() -> None:
     """Reset a child that may already have several threads. The others wait until the first has finished."""
     global _resetting_late
     with _late_reset_locks.setdefault(os.getpid(), threading.RLock()):
-        if os.getpid() != _pid:
-            _resetting_late = True
-            try:
-                _after_fork_in_child()
-            finally:
-                _resetting_late = False
+        if os.getpid() == _pid:
+            return
+
+        _resetting_late = True  # `_pid` changes at the start of the reset, but other threads must wait for its end
+        try:
+            _after_fork_in_child()
+        finally:
+            _resetting_late = False
 
 
 # The newest hook runs first. That must be ours: logging's takes a lock that the threads we wait for may need.

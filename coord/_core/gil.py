@@ -9,5 +9,6 @@ from coord.errors import UsageError
 
 def require_gil() -> None:
     """Raise `UsageError` if the interpreter runs without the GIL."""
-    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+    is_gil_enabled = getattr(sys, "_is_gil_enabled", None)  # new in Python 3.13
+    if is_gil_enabled is not None and not is_gil_enabled():
         raise UsageError("coord requires the GIL, which is disabled; set the environment variable PYTHON_GIL=1")

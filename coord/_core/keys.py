@@ -36,7 +36,9 @@ def describe_range(key: bytes, range_end: bytes) -> str:
     if not range_end:
         return as_text(key)
     if range_end == EVERYTHING:
-        return "all" if key in (b"", EVERYTHING) else f"from {as_text(key)}"
+        if key in (b"", EVERYTHING):
+            return "all"
+        return f"from {as_text(key)}"
     if range_end == prefix_end(key):
         return f"prefix {as_text(key)}"
     return f"[{as_text(key)}, {as_text(range_end)})"

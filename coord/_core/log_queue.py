@@ -27,12 +27,16 @@ POLL_SECONDS: Final = 0.005
 
 
 class _Details(NamedTuple):
+    """The part of a message that differs between similar ones."""
+
     args: tuple[object, ...]
     extra: dict[str, object]
     error: BaseException | None = None
 
 
 class _Format(NamedTuple):
+    """The part that similar messages share. A burst is counted for each format."""
+
     logger: SafeLogger
     level: int
     text: str
@@ -53,8 +57,10 @@ class LogQueue:
         """Start empty in a forked child. The parent logs the pending messages."""
         self._pending = deque[tuple[_Format, _Details]]()
         self._writing = threading.Lock()  # never waited for
-        self._written = Listeners()
-        self._waits_end = math.inf
+        self._written = Listeners()  # notified when no message is pending
+        self._waits_end = math.inf  # the deadline that all calls to `wait_written` share
+
+        # The current burst.
         self._counts = Counter[_Format]()
         self._omitted: dict[_Format, _Details] = {}  # the last omitted message
         self._burst_end = -math.inf
@@ -71,9 +77,11 @@ class LogQueue:
         """Log a message in the background."""
         if level < logger.getEffectiveLevel() or level <= logging.root.manager.disable:  # isEnabledFor takes a mutex
             return
-        if not self._pending:
+
+        if not self._pending:  # a new backlog begins
             self._waits_end = math.inf
         self._pending.append((_Format(logger, level, text), _Details(args, extra or {}, exc_info)))
+
         if not self._writing.locked():
             notices.postpone(self._start)
 
@@ -93,11 +101,12 @@ class LogQueue:
         deadline = time.monotonic() + timeout
         while (self._pending or self._writing.locked()) and time.monotonic() < deadline:
             if not self._pending:
-                self._burst_end = -math.inf
+                self._burst_end = -math.inf  # the writer is only waiting for the end of the burst
             Mailbox().wait(POLL_SECONDS)
         self._burst_end = -math.inf
 
     def _start(self) -> None:
+        """Log the pending messages in a new thread, or in this one if none can be started."""
         if not sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
             with suppress(RuntimeError):  # the interpreter is exiting, or the process has too many threads
                 threading.Thread(target=self._run, name="coord-log", daemon=True).start()
@@ -105,6 +114,7 @@ class LogQueue:
         self._run(inline=True)
 
     def _run(self, *, inline: bool = False) -> None:
+        """Log the pending messages, unless another thread is already doing so."""
         # A message that is added just before the release starts no thread, so check again after it.
         while self._pending and self._writing.acquire(blocking=False):
             try:
@@ -116,6 +126,7 @@ class LogQueue:
         """Log all pending messages. If `inline`, do not wait for the end of a burst: the caller may be the keeper."""
         if inline or time.monotonic() >= self._burst_end:
             self._summarize()
+
         while self._pending or self._omitted:
             for _ in range(len(self._pending)):  # a backlog is one burst, however slow the handler is
                 try:
@@ -124,12 +135,14 @@ class LogQueue:
                     self._pending.popleft()  # last, so that `wait_written` also waits for this message
             if not self._pending:
                 self._written.notify()
+
             if inline or time.monotonic() >= self._burst_end:
                 self._summarize()
             elif self._omitted:
                 Mailbox().wait(POLL_SECONDS)
 
     def _write(self, kind: _Format, details: _Details) -> None:
+        """Log a message, or only count it if its format has reached the limit of this burst."""
         self._counts[kind] += 1
         if self._counts[kind] > BURST_LIMIT:
             self._omitted[kind] = details
@@ -137,10 +150,12 @@ class LogQueue:
             kind.log(details)
 
     def _summarize(self) -> None:
+        """End the burst: log how many messages of each format were omitted, and start counting again."""
         for kind, last in self._omitted.items():
-            text = "%d similar messages were omitted, the last of which is: " + kind.text
+            summary = kind._replace(text="%d similar messages were omitted, the last of which is: " + kind.text)
             count = self._counts[kind] - BURST_LIMIT
-            kind._replace(text=text).log(_Details((count, *last.args), last.extra | log_fields(omitted=count)))
+            summary.log(_Details(args=(count, *last.args), extra=last.extra | log_fields(omitted=count)))
+
         self._counts.clear()
         self._omitted.clear()
         self._burst_end = time.monotonic() + BURST_SECONDS

@@ -22,10 +22,14 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
         """Log a message. `exc_info` is an exception, or True for the one that is being handled."""
         if not self.isEnabledFor(level):
             return
+
+        # If an exception cannot be formatted, log only the name of its type.
         error = sys.exception() if exc_info is True else exc_info
         if error is not None and not _can_format(error):
-            msg, error = f"{msg}: {type(error).__name__}", None
-        args = tuple(each if _can_format(each) else type(each).__name__ for each in args)
+            msg = f"{msg}: {type(error).__name__}"
+            error = None
+        args = tuple(arg if _can_format(arg) else type(arg).__name__ for arg in args)
+
         with suppress(Exception):  # a failure of the log has nowhere to be reported
             self.logger.log(level, msg, *args, exc_info=error, stacklevel=2, **kwargs)
 
@@ -37,10 +41,12 @@ def log_fields(**facts: object) -> dict[str, object]:
 
 def describe_error(error: BaseException) -> str:
     """Return the type of an exception, and its message if it has one that can be formatted."""
-    return f"{type(error).__name__}: {error if _can_format(error) else ''}".removesuffix(": ")
+    message = error if _can_format(error) else ""
+    return f"{type(error).__name__}: {message}".removesuffix(": ")
 
 
 def _can_format(value: object) -> bool:
+    """Return False for an exception whose message or traceback cannot be formatted."""
     try:
         if isinstance(value, BaseException):
             str(value)

@@ -38,16 +38,20 @@ class Checked:
         super().__init_subclass__(**options)
         if not cls.__module__.startswith("coord."):
             return  # the methods that an application adds are its own business
+
         defined = dict(vars(cls))
         added: dict[str, object] = {
             name: _CheckedMethod(value)
             for name, value in defined.items()
             if not name.startswith("_") and _returns_coroutine(value)
         }
+
+        # ``with`` looks up this attribute before it calls anything, so a property can raise a better error.
         if "__aenter__" in defined:
             added[f"__{_FIRST_LOOKUP}__"] = property(_refuse_with)
         elif "__enter__" in defined:
             added[f"__a{_FIRST_LOOKUP}__"] = property(_refuse_async_with)
+
         for name, value in added.items():
             setattr(cls, name, value)
 
@@ -56,6 +60,7 @@ def _returns_coroutine(value: object) -> bool:
     """Return whether `value` is a coroutine function, or a function that is declared to return a coroutine."""
     if not isinstance(value, FunctionType):
         return False
+
     declared = str(value.__annotations__.get("return"))
     return bool(value.__code__.co_flags & _CO_COROUTINE) or declared.startswith("Coroutine[")
 
@@ -84,6 +89,7 @@ class CheckedCoroutine(Coroutine[Any, Any, T]):
     def __bool__(self) -> bool:
         if self._resumed or _is_scheduled(self):
             return True  # on Python 3.14, the `repr` of a task tests its coroutine
+
         raise UsageError(f"{self.__qualname__}() was not awaited, so it has no result to test; add 'await'")
 
     def __repr__(self) -> str:
@@ -112,6 +118,7 @@ class CheckedCoroutine(Coroutine[Any, Any, T]):
 
 
 def _is_scheduled(coroutine: object) -> bool:
+    """Return whether a task of the running event loop has this coroutine."""
     try:
         return any(task.get_coro() is coroutine for task in asyncio.all_tasks())
     except RuntimeError:  # no event loop is running
@@ -143,6 +150,7 @@ class _CheckedMethod:
         coroutine = self._function(*args, **kwargs)
         if type(coroutine) is CheckedCoroutine:
             return coroutine
+
         coroutine.__qualname__ = self._function.__qualname__  # messages should not name a private helper
         return CheckedCoroutine(coroutine)
 
@@ -174,7 +182,11 @@ class CallerClosed(GeneratorExit):
 
 
 def _mark_closing(error: tuple[object, ...]) -> tuple[object, ...]:
-    return (CallerClosed, CallerClosed(), error[2]) if error[0] is GeneratorExit else error
+    """Replace a `GeneratorExit` in the arguments of ``__exit__`` with `CallerClosed`."""
+    kind, _, trace = error
+    if kind is GeneratorExit:
+        return (CallerClosed, CallerClosed(), trace)
+    return error
 
 
 class _BlockingBlock(_Block):
@@ -204,6 +216,8 @@ def async_context_manager(function: Callable[P, AsyncIterator[T]]) -> Callable[P
 
 
 def _returning(block: type[_Block], function: Callable[P, object]) -> Callable[P, Any]:
+    """Wrap a function, so that the context manager that it returns is wrapped in `block`."""
+
     @functools.wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> _Block:
         return block(function.__qualname__, function(*args, **kwargs))

@@ -130,10 +130,10 @@ class TxnResult:
         Raises:
             TypeError: If the operation at this position is not a read.
         """
-        found = self.results[position]
-        if not isinstance(found, RangeResult):
-            raise TypeError(f"result {position} is a {type(found).__name__}, not a RangeResult")
-        return found
+        result = self.results[position]
+        if not isinstance(result, RangeResult):
+            raise TypeError(f"result {position} is a {type(result).__name__}, not a RangeResult")
+        return result
 
 
 class Joined(NamedTuple):

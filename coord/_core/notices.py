@@ -21,8 +21,10 @@ Work = Callable[[], object]
 
 
 class _Batch(NamedTuple):
+    """The work that one thread has collected."""
+
     for_loops: dict[asyncio.AbstractEventLoop, list[Work]]
-    postponed: dict[Work, None]
+    postponed: dict[Work, None]  # an ordered set
 
 
 _batches: Final[dict[int, _Batch]] = {}  # by thread; a `threading.local` would predate gevent's patches
@@ -34,11 +36,13 @@ fork.call_in_child(_refused.clear)
 @contextmanager
 def batch(run: Callable[[Work], None]) -> Iterator[None]:
     """Collect this thread's notices until the block ends. `run` calls postponed work, and must not raise."""
-    collected = _batches[threading.get_ident()] = _Batch({}, {})
+    collected = _Batch({}, {})
+    _batches[threading.get_ident()] = collected
     try:
         yield
     finally:
-        _batches.pop(threading.get_ident(), None)
+        _batches.pop(threading.get_ident(), None)  # first, so that notices from the work below are delivered directly
+
         for loop, works in collected.for_loops.items():
             _wake_loop(loop, works)
         for work in collected.postponed:
@@ -47,7 +51,8 @@ def batch(run: Callable[[Work], None]) -> Iterator[None]:
 
 def postpone(work: Work) -> None:
     """Call `work` once at the end of this thread's batch, or now if it has none."""
-    if (collected := _batches.get(threading.get_ident())) is None:
+    collected = _batches.get(threading.get_ident())
+    if collected is None:
         work()
     else:
         collected.postponed[work] = None
@@ -55,7 +60,8 @@ def postpone(work: Work) -> None:
 
 def call_in_loop(loop: asyncio.AbstractEventLoop, work: Work) -> None:
     """Schedule `work` on an event loop, from any thread. Do nothing if the loop is closed."""
-    if (collected := _batches.get(threading.get_ident())) is None:
+    collected = _batches.get(threading.get_ident())
+    if collected is None:
         _wake_loop(loop, [work])
     else:
         collected.for_loops.setdefault(loop, []).append(work)
@@ -70,7 +76,7 @@ def _call_each(loop: asyncio.AbstractEventLoop, works: list[Work]) -> None:
     for work in works:
         try:
             work()
-        except Exception as error:  # noqa: BLE001 - the other holders must still be told
+        except Exception as error:  # noqa: BLE001 - the other holders must still be notified
             loop.call_exception_handler({"message": f"{work!r} failed", "exception": error})
 
 

@@ -153,11 +153,16 @@ def span(
     start = to_bytes(key)
     if prefix + from_key + (range_end is not None) > 1:
         raise UsageError("pass only one of prefix, from_key and range_end")
+
     if prefix:
-        return (start, prefix_end(start)) if start else (EVERYTHING, EVERYTHING)
+        if not start:
+            return EVERYTHING, EVERYTHING
+        return start, prefix_end(start)
     if from_key:
         return start or EVERYTHING, EVERYTHING
-    return _checked_key(start), b"" if range_end is None else to_bytes(range_end)
+    if range_end is None:
+        return _checked_key(start), b""
+    return _checked_key(start), to_bytes(range_end)
 
 
 def _checked_key(key: str | bytes) -> bytes:
@@ -189,6 +194,8 @@ def get(
     if limit < 0 or revision < 0:
         raise UsageError("limit and revision cannot be negative")
     start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
+
+    # Positional, because keywords would slow down every read.
     return Get(start, end, limit, revision, order, target, serializable, keys_only, count_only)
 
 
@@ -231,10 +238,12 @@ class Subject:
     range_end: bytes = b""
 
     def _make(self, relation: Relation, operand: object) -> Compare:
+        """Return the condition, after checking that the operand has the attribute's type."""
         if self.attribute is Attribute.VALUE:
             if not isinstance(operand, (str, bytes)):
                 raise UsageError(f"a value can only be compared with str or bytes, not {operand!r}")
             return Compare(self.key, self.attribute, relation, to_bytes(operand), self.range_end)
+
         if not isinstance(operand, int) or isinstance(operand, bool):
             raise UsageError(f"{self.attribute.name.lower()} can only be compared with an int, not {operand!r}")
         return Compare(self.key, self.attribute, relation, operand, self.range_end)
@@ -291,4 +300,5 @@ def missing(key: str | bytes) -> Compare:
 
 def unchanged(key: bytes, seen: KeyValue | None) -> Compare:
     """Return a condition that holds if the key is unchanged since it was read. None means it did not exist."""
-    return Compare(key, Attribute.MOD, Relation.EQUAL, 0 if seen is None else seen.mod_revision)
+    revision = 0 if seen is None else seen.mod_revision
+    return Compare(key, Attribute.MOD, Relation.EQUAL, revision)

@@ -36,23 +36,32 @@ class KeyLabel(NamedTuple):
 
 def explain(cause: str) -> str:
     """Return the cause of a loss, followed by its explanation if it has one."""
-    return f"{cause} ({_EXPLANATIONS[cause]})" if cause in _EXPLANATIONS else cause
+    if cause not in _EXPLANATIONS:
+        return cause
+    return f"{cause} ({_EXPLANATIONS[cause]})"
 
 
 def log_loss(label: str, cause: str, **facts: object) -> None:
     """Warn of a loss. `label` says what was lost, as in "lock 'stock'", and `facts` become fields of the record."""
-    if cause in _EXPLANATIONS:
-        kind, _, name = label.partition(" ")  # a format for each kind, so that a burst of locks hides no leadership
-        text = kind + " %s was lost: %s (%s)"
-        extra = log_fields(event="lost", **facts, cause=cause)
-        log_queue.add(logger, logging.WARNING, text, name, cause, _EXPLANATIONS[cause], extra=extra)
+    if cause not in _EXPLANATIONS:
+        return  # the application brought it about
+
+    # Each kind gets a format of its own, so that a burst of lost locks hides no lost leadership.
+    kind, _, name = label.partition(" ")
+    text = kind + " %s was lost: %s (%s)"
+    extra = log_fields(event="lost", **facts, cause=cause)
+    log_queue.add(logger, logging.WARNING, text, name, cause, _EXPLANATIONS[cause], extra=extra)
 
 
 def log_recovery(label: KeyLabel | None, key: bytes) -> None:
     """Log that a key which the client maintains is in the store again."""
-    kind, name = (label.kind, label.name) if label else ("key", as_text(key))
-    extra = log_fields(event="restored", kind=kind, name=name)
-    log_queue.add(logger, logging.INFO, "%s has been restored", str(label or f"the key {key!r}"), extra=extra)
+    if label is None:
+        subject = f"the key {key!r}"
+        extra = log_fields(event="restored", kind="key", name=as_text(key))
+    else:
+        subject = str(label)
+        extra = log_fields(event="restored", kind=label.kind, name=label.name)
+    log_queue.add(logger, logging.INFO, "%s has been restored", subject, extra=extra)
 
 
 def log_duplicate(label: KeyLabel) -> None:

@@ -21,4 +21,5 @@ def process_keys_enabled() -> bool:
 def put_process_key(lease: int) -> Put:
     """Return the operation that names this process as the owner of a lease that has just been granted."""
     fields = {"host": socket.gethostname(), "pid": os.getpid(), "started": round(time.time(), 3)}
-    return Put(PROCESSES + b"%x" % lease, json.dumps(fields, separators=(",", ":")).encode(), lease)
+    value = json.dumps(fields, separators=(",", ":")).encode()
+    return Put(PROCESSES + b"%x" % lease, value, lease=lease)

@@ -40,6 +40,7 @@ def shutdown() -> None:
     another library's handler. Existing clients must not be used afterwards.
     """
     fork.generation()  # after a fork without hooks, the handlers would wait for the parent's threads
+
     with ExitStack() as stack:  # runs every handler in LIFO order, even if one fails
         for handler in sorted(_handlers, key=_handlers.__getitem__, reverse=True):
             stack.callback(handler)
@@ -48,7 +49,9 @@ def shutdown() -> None:
 def is_exiting() -> bool:
     """Return whether the interpreter or this multiprocessing worker is running its exit handlers."""
     util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
-    return not threading.main_thread().is_alive() or (util is not None and util.is_exiting())
+    if not threading.main_thread().is_alive():
+        return True
+    return util is not None and util.is_exiting()
 
 
 def hook_worker_exit() -> None:
@@ -57,21 +60,25 @@ def hook_worker_exit() -> None:
     util = sys.modules.get("multiprocessing.util")
     if util is None or _hooked_worker == fork.generation():
         return
+
     # billiard, Celery's fork of multiprocessing, runs the same finalizers.
     modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
-    if any(module.current_process()._parent_pid is not None for module in modules):
+    is_worker = any(module.current_process()._parent_pid is not None for module in modules)
+    if is_worker:
         _hooked_worker = fork.generation()
         util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
 
 
 def _shutdown_worker() -> None:
-    # multiprocessing joins threads only after its finalizers, but they may still hold locks. They cannot be joined here
-    # either: the threads of an executor are told to stop only after the finalizers have returned.
-    if _other_threads():
-        with suppress(RuntimeError):  # without a thread, the leases expire
-            threading.Thread(target=_shutdown_after_threads, name="coord-shutdown", daemon=False).start()
-    else:
+    """Run `shutdown` at the end of a multiprocessing worker, once its other threads have exited."""
+    if not _other_threads():
         shutdown()
+        return
+
+    # multiprocessing joins threads only after its finalizers, but they may still hold locks. They cannot be joined here
+    # either: the threads of an executor are asked to stop only after the finalizers have returned.
+    with suppress(RuntimeError):  # without a thread, the leases expire
+        threading.Thread(target=_shutdown_after_threads, name="coord-shutdown", daemon=False).start()
 
 
 def _shutdown_after_threads() -> None:
@@ -82,8 +89,11 @@ def _shutdown_after_threads() -> None:
 
 
 def _other_threads() -> list[threading.Thread]:
+    """Return the threads that keep the process alive, apart from this one and the main thread."""
     ours = (threading.current_thread(), threading.main_thread())
-    return [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each not in ours]
+    return [
+        thread for thread in threading.enumerate() if thread.is_alive() and not thread.daemon and thread not in ours
+    ]
 
 
 atexit.register(shutdown)

@@ -40,8 +40,10 @@ def is_terminating() -> bool:
 
 
 def _leave(*_: object) -> None:
-    signal.signal(signal.SIGTERM, _ignore)
+    """Handle the first SIGTERM by raising `SystemExit`."""
+    signal.signal(signal.SIGTERM, _ignore)  # a second one must not interrupt the cleanup
     terminating.notify()
+
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
@@ -72,15 +74,18 @@ class BeforeSigterm:
     def __init__(self, begin: Callable[[], object]) -> None:
         self._begin = begin
         self._generation = fork.generation()
-        self._begun = self._done = False
-        self._handler: Any = None
+        self._begun = False
+        self._done = False
+        self._handler: Any = None  # the application's own handler
 
     def install(self) -> None:
         """Install the signal handler."""
-        if threading.current_thread() is threading.main_thread():
-            exit_on_sigterm()  # if there is no handler
-            self._handler = signal.getsignal(signal.SIGTERM)
-            signal.signal(signal.SIGTERM, self._handle)
+        if threading.current_thread() is not threading.main_thread():
+            return
+
+        exit_on_sigterm()  # if there is no handler
+        self._handler = signal.getsignal(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, self._handle)
 
     def done(self) -> None:
         """Forward the signal if it has arrived. Safe to call from any thread."""
@@ -94,6 +99,7 @@ class BeforeSigterm:
             signal.signal(signal.SIGTERM, self._handler)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Begin the work on the first SIGTERM. Pass any other one to the application's handler."""
         # A forked child inherits the handler, but not the work.
         if not self._begun and not self._done and fork.generation() == self._generation:
             self._begun = True

@@ -46,6 +46,7 @@ def ended_itself(error: BaseException) -> bool:
         except RuntimeError:
             return True  # raised in blocking code by an event loop that has stopped
         return task is not None and not task.cancelling()
+
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
     return isinstance(error, Exception)
@@ -67,17 +68,22 @@ async def async_call_in_subtask(function: Callable[..., Any], /, *args: Any, **k
 
     parent = asyncio.current_task()
     assert parent is not None
-    earlier = parent.cancelling()
+    earlier_cancellations = parent.cancelling()
+
     subtask = asyncio.create_task(outcome(), name=parent.get_name())
     _parents[subtask] = parent
     try:
         result, error = await subtask
     finally:
         del _parents[subtask]
-    if parent.cancelling() > earlier and (error is None or isinstance(error, Exception)):
+
+    # The function may have swallowed the cancellation, or replaced it with an ordinary exception.
+    was_cancelled = parent.cancelling() > earlier_cancellations
+    if was_cancelled and (error is None or isinstance(error, Exception)):
         if error is not None:
             logger.error("%r failed after it was cancelled", function, exc_info=error)
         raise asyncio.CancelledError
+
     if error is not None:
         raise error
     return result

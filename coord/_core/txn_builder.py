@@ -32,6 +32,7 @@ class TxnBuilder:
         for compare in compares:
             if not isinstance(compare, Compare):
                 raise UsageError(f"not a condition: {compare!r}; use value(), version(), exists() and the like")
+
         self._compares.extend(compares)
         return self
 
@@ -86,6 +87,7 @@ class TxnBuilder:
     @property
     def op(self) -> Txn:
         """Return the transaction as a value, which can be nested in another transaction."""
+        # Positional, because keywords would slow down every commit.
         return Txn(tuple(self._compares), tuple(self._then), tuple(self._otherwise))
 
 

@@ -43,4 +43,6 @@ def _check_bounds(value: float, name: str, minimum: float | None, maximum: float
 def missing_attribute(owner: str, name: str, advice: str | None) -> AttributeError:
     """Return the error for a ``__getattr__``. `advice` replaces Python's suggestion of a similar name."""
     text = f"{owner} has no attribute {name!r}"
-    return AttributeError(text) if advice is None else AttributeError(f"{text}; {advice}", name=None)
+    if advice is None:
+        return AttributeError(text)
+    return AttributeError(f"{text}; {advice}", name=None)

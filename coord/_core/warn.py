@@ -10,9 +10,15 @@ _SKIPPED: Final = ("coord", "contextlib", "asyncio")
 
 def warn_caller(text: str, category: type[Warning]) -> None:
     """Issue a warning attributed to the line that called coord."""
-    frame, level = sys._getframe(), 1  # pyright: ignore[reportPrivateUsage]
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED:
-        frame, level = frame.f_back, level + 1
+    frame = sys._getframe()  # pyright: ignore[reportPrivateUsage]
+    level = 1
+    while frame.f_back is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in _SKIPPED:
+            break
+        frame = frame.f_back
+        level += 1
+
     warnings.warn(text, category, stacklevel=level)
 
 
