@@ -28,8 +28,10 @@ if sys.platform == "win32":
         """A running command and all its descendants. They are killed if this process dies."""
 
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-            self._ending_until = 0.0
+            self._ending_until = 0.0  # an exit before this time is attributed to a signal
             self._process: subprocess.Popen[bytes] | None = None
+
+            # The process starts suspended, so that it cannot start another one before it is in the job.
             try:
                 self._process = subprocess.Popen(
                     _resolve(command), env=environment, creationflags=win32.CREATE_SUSPENDED
@@ -49,10 +51,13 @@ if sys.platform == "win32":
             """Return the exit code, or None if the command is still running after `seconds`."""
             if self._process is None:
                 return self._failure
+
             try:
                 code = self._process.wait(seconds)
             except subprocess.TimeoutExpired:
                 return None
+
+            # If a signal stopped the command, its background processes must not outlive it.
             if time.monotonic() < self._ending_until:
                 self._job.kill(code)
                 while not self._job.empty:
@@ -68,11 +73,12 @@ if sys.platform == "win32":
 
     def replace_process(command: list[str]) -> int:
         """Run a command in place of this process. Windows has no exec(), so wait for it and return its exit code."""
-        signal.signal(signal.SIGINT, lambda *_: None)
+        signal.signal(signal.SIGINT, lambda *_: None)  # the console also sends Ctrl-C to the command, which decides
         running = Command(command, os.environ)
-        while (code := running.wait(1.0)) is None:
-            pass
-        return code
+        while True:
+            code = running.wait(1.0)
+            if code is not None:
+                return code
 
     def quote(argument: str) -> str:
         """Quote an argument for the system's shell."""
@@ -82,6 +88,7 @@ if sys.platform == "win32":
         return [shutil.which(command[0]) or command[0], *command[1:]]  # Windows itself finds only .exe files
 
     def _report(command: Sequence[str], failure: OSError) -> int:
+        """Print why a command cannot be started, and return the exit code that a shell would report."""
         sys.stderr.write(f"coord: cannot run {command[0]}: {failure.strerror}\n")
         return 127 if isinstance(failure, FileNotFoundError) else 126
 
@@ -98,10 +105,11 @@ else:
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
             self._pipe: int | None = None
             if sys.platform == "linux":
-                launch.adopt_orphans()
+                launch.adopt_orphans()  # if the supervisor is killed, `_kill_orphans` can then find its descendants
                 arguments = ["-I", "-S", launch.__file__, "run", str(os.getpid())]
                 self._process = subprocess.Popen([sys.executable, *arguments, *command], env=environment)
             else:
+                # The supervisor reads signals from a pipe. We close our copy of its end once it has started.
                 theirs, self._pipe = os.pipe()
                 arguments = ["-P", launch.__file__, "poll", str(theirs)]
                 with open(theirs, "rb"):
@@ -111,7 +119,9 @@ else:
 
         def send_signal(self, number: int) -> None:
             """Send one of `FORWARDED`, or `processes.KILL`, to all processes."""
-            number = launch.KILL_ALL if number == processes.KILL else number
+            if number == processes.KILL:
+                number = launch.KILL_ALL  # the supervisor must survive to kill the others
+
             if self._pipe is None:
                 self._process.send_signal(number)
                 return
@@ -124,18 +134,22 @@ else:
                 code = self._process.wait(seconds)
             except subprocess.TimeoutExpired:
                 return None
+
             if self._pipe is not None:
                 os.close(self._pipe)
                 self._pipe = None
-            if code < 0:
+
+            if code < 0:  # the supervisor itself was killed
                 _kill_orphans()
-            return 128 - code if code < 0 else code
+                return 128 - code
+            return code
 
     def _kill_orphans() -> None:
         """Kill the processes left by a killed supervisor. Skip other sessions, such as the local server's."""
         import psutil
 
         killed: set[psutil.Process] = set()
+        # A process may start another one before it is killed, so repeat until no new one appears.
         while left := set(psutil.Process().children(recursive=True)) - killed:
             killed |= left
             for process in left:

@@ -27,6 +27,7 @@ def run(main: Coroutine[Any, Any, T], *, prefer_uvloop: bool = False) -> T:
             import uvloop
 
             factory = uvloop.new_event_loop
+
     with asyncio.Runner(loop_factory=factory) as runner:
         return runner.run(main)
 
@@ -96,8 +97,12 @@ class ThreadedReadiness:
         self._threads.pop((source, sockets.WRITABLE), None)
 
     def _add(self, key: tuple[socket.socket, int], callback: Callable[[], object]) -> None:
-        poll, handled = sockets.new_poll(), threading.Event()
+        """Start a thread that has `callback` called on the loop whenever the socket is ready, until it is removed."""
+        poll = sockets.new_poll()
         poll.register(*key)
+
+        # The socket stays ready until the callback has run, so the thread waits for that before it polls again.
+        handled = threading.Event()
         handled.set()
 
         def call() -> None:
@@ -114,5 +119,6 @@ class ThreadedReadiness:
                     with contextlib.suppress(RuntimeError):  # the loop was closed
                         self._loop.call_soon_threadsafe(call)
 
-        thread = self._threads[key] = threading.Thread(target=watch, name="coord-select", daemon=True)
+        thread = threading.Thread(target=watch, name="coord-select", daemon=True)
+        self._threads[key] = thread
         thread.start()

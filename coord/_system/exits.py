@@ -6,6 +6,7 @@ import os
 import sys
 
 _SYS_PIDFD_OPEN = 434
+_STAT_START_TIME = 19  # among the fields of /proc/PID/stat that follow the command's name
 
 
 def identity(pid: int) -> str | None:
@@ -16,8 +17,11 @@ def identity(pid: int) -> str | None:
     if sys.platform == "linux":
         try:
             with open("/proc/sys/kernel/random/boot_id", "rb") as boot, open(f"/proc/{pid}/stat", "rb") as status:
-                started = int(status.read().rpartition(b")")[2].split()[19])
-                return f"{boot.read().decode().strip()}/{os.stat('/proc/self/ns/pid').st_ino}/{pid}/{started}"
+                fields = status.read().rpartition(b")")[2].split()  # the name may contain spaces and parentheses
+                started = int(fields[_STAT_START_TIME])
+                boot_id = boot.read().decode().strip()
+                namespace = os.stat("/proc/self/ns/pid").st_ino
+                return f"{boot_id}/{namespace}/{pid}/{started}"
         except (OSError, IndexError):
             return None
     else:
@@ -36,6 +40,7 @@ def open_process(pid: int, expected: str) -> int | None:
         descriptor: int = ctypes.CDLL(None).syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
         if descriptor < 0:
             return None
+
         if identity(pid) == expected:  # checked after opening, because the PID may be reused at any time
             return descriptor
         os.close(descriptor)

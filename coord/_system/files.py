@@ -102,6 +102,7 @@ def secret_file(content: bytes) -> Iterator[str]:
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"
             return
+
     import tempfile
 
     with tempfile.TemporaryDirectory(prefix="coord-") as directory:
@@ -210,6 +211,8 @@ def is_locked(path: StrPath) -> bool:
         descriptor = try_lock(path, create=False)
     except FileNotFoundError:
         return False
-    if descriptor is not None:
-        unlock(descriptor)
-    return descriptor is None
+    if descriptor is None:
+        return True
+
+    unlock(descriptor)
+    return False

@@ -62,6 +62,7 @@ def replace_process(command: list[str]) -> int:
     """
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # ignored by Python; the command must not inherit that
         signal.signal(number, signal.SIG_DFL)
+
     try:
         os.execvp(command[0], command)
     except OSError as failure:
@@ -98,15 +99,22 @@ class Supervisor(abc.ABC):
         """
         while self._code is None:
             self._handle_next(None)
+
+        # `_code` is negative if a signal killed the command.
         if self._code < 0 or time.monotonic() < self._ending_until:
             self._end_the_rest()
-        return 128 - self._code if self._code < 0 else self._code
+        if self._code < 0:
+            return 128 - self._code
+        return self._code
 
     def _handle_next(self, seconds: float | None) -> None:
-        got = self._next_signal(seconds)
-        if got is None:
+        """Wait up to `seconds` for a signal, and handle it."""
+        received = self._next_signal(seconds)
+        if received is None:
             return
-        (number, from_parent), now = got, time.monotonic()
+        number, from_parent = received
+        now = time.monotonic()
+
         if number == signal.SIGCHLD:
             self._reap()
             return
@@ -114,24 +122,31 @@ class Supervisor(abc.ABC):
             self._kill_all()
             self._after_kill()
             sys.exit(128 + signal.SIGKILL)
+
+        # Any other signal asks the command to stop. After Ctrl-C, it may also choose to continue.
         ending_until = now + GRACE_SECONDS if number == signal.SIGINT else math.inf
         self._ending_until = max(self._ending_until, ending_until)
-        below = self._descendants()
+
+        # Forward the signal, unless the processes have just received it themselves.
+        descendants = self._descendants()
         if not from_parent:
             # The terminal or systemd signalled the whole process group, including the command and the parent.
             self._received[number] = now
         elif now - self._received.get(number, -_DUPLICATE_SECONDS) >= _DUPLICATE_SECONDS:
-            for process in below:
+            for process in descendants:
                 _send(process, number)
+
         if number == signal.SIGTERM:
-            self._terminated.update(below)
+            self._terminated.update(descendants)
 
     def _end_the_rest(self) -> None:
+        """Send SIGTERM to the remaining descendants, and kill those that outlast `GRACE_SECONDS`."""
         deadline = time.monotonic() + GRACE_SECONDS
         while left := self._descendants():
             if time.monotonic() > deadline:
                 self._kill_all()
                 return
+
             for process in left:
                 if process not in self._terminated:
                     self._terminated.add(process)
@@ -140,18 +155,24 @@ class Supervisor(abc.ABC):
 
     def _kill_all(self) -> None:
         """Kill all descendants, including any that are started concurrently."""
-        refused: set[int] = set()
+        refused: set[int] = set()  # the processes of other users
         while left := [process for process in self._descendants() if process not in refused]:
-            refused.update(process for process in left if not _send(process, signal.SIGKILL))
-            self._next_signal(0.01)
+            for process in left:
+                if not _send(process, signal.SIGKILL):
+                    refused.add(process)
+
+            self._next_signal(0.01)  # gives them time to exit
             self._reap()
 
     def _reap(self) -> None:
         """Reap exited children, including orphaned descendants."""
         try:
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._command:
-                    self._code = os.waitstatus_to_exitcode(ended[1])
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if not pid:  # all remaining children are running
+                    return
+                if pid == self._command:
+                    self._code = os.waitstatus_to_exitcode(status)
         except ChildProcessError:
             pass  # there are no children
 
@@ -165,36 +186,50 @@ if sys.platform == "linux":
             super().__init__()
             self._lease = lease
             self._parent = parent
+
+            # Blocked signals stay pending until `_next_signal` takes them, so none is lost during startup.
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
             adopt_orphans()
             _signal_on_death(parent, KILL_ALL)
-            me = os.getpid()
+
+            supervisor = os.getpid()
             self._command = os.fork()
             if self._command == 0:
                 signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-                os._exit(exec_command(me, command))
+                os._exit(exec_command(supervisor, command))
 
         def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
-            got = signal.sigwaitinfo(_HANDLED) if seconds is None else signal.sigtimedwait(_HANDLED, seconds)
-            return None if got is None else (got.si_signo, got.si_pid == self._parent)
+            if seconds is None:
+                info: signal.struct_siginfo | None = signal.sigwaitinfo(_HANDLED)
+            else:
+                info = signal.sigtimedwait(_HANDLED, seconds)
+
+            if info is None:
+                return None
+            return info.si_signo, info.si_pid == self._parent
 
         def _after_kill(self) -> None:
+            """Revoke the lease, but only if no descendant has survived."""
             try:
                 os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:  # a subreaper without children has no descendants
                 if self._lease:
-                    _revoke(*self._lease.split(" ", 1))
+                    lease, socket_path = self._lease.split(" ", 1)
+                    _revoke(lease, socket_path)
 
         def _descendants(self) -> list[int]:
             children: dict[int, list[int]] = {}
             for name in os.listdir("/proc"):
-                if name.isdigit():
-                    try:
-                        with open(f"/proc/{name}/stat", "rb") as file:
-                            parent = int(file.read().rpartition(b")")[2].split()[1])
-                    except OSError:
-                        continue  # it has exited
-                    children.setdefault(parent, []).append(int(name))
+                if not name.isdigit():
+                    continue
+                try:
+                    with open(f"/proc/{name}/stat", "rb") as file:
+                        # The format is: PID (command) state parent …
+                        parent = int(file.read().rpartition(b")")[2].split()[1])
+                except OSError:
+                    continue  # it has exited
+                children.setdefault(parent, []).append(int(name))
+
             processes = [os.getpid()]
             for process in processes:  # the loop also visits the added processes
                 processes += children.get(process, ())
@@ -213,36 +248,46 @@ class PollingSupervisor(Supervisor):
 
         super().__init__()
         self._pipe = pipe
-        self._known = [psutil.Process()]
-        os.set_inheritable(pipe, False)
+        self._known = [psutil.Process()]  # this process, followed by its descendants
+        os.set_inheritable(pipe, False)  # noqa: FBT003, RUF100  # it takes no keywords
         self._signals, wakeup = os.pipe()
         os.set_blocking(wakeup, False)
+
+        # Signals stay blocked until the handlers are installed, so that none is lost during startup.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
         self._command = os.fork()
         if self._command == 0:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             os._exit(replace_process(command))
+
+        # Python writes the number of each signal that has a handler to `wakeup`, where `select` can wait for it.
         signal.set_wakeup_fd(wakeup)
         for number in _HANDLED:
             signal.signal(number, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED)
 
     def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
-        ready = select.select([self._signals, self._pipe], [], [], seconds or _POLL_SECONDS)[0]
+        ready, _, _ = select.select([self._signals, self._pipe], [], [], seconds or _POLL_SECONDS)
         if not ready:
-            self._descendants()
+            self._descendants()  # records new ones before they can be orphaned
             return None
-        return (os.read(ready[0], 1) or [KILL_ALL])[0], ready[0] == self._pipe
+
+        source = ready[0]
+        data = os.read(source, 1)
+        number = data[0] if data else KILL_ALL  # the pipe ends when the parent dies
+        return number, source == self._pipe
 
     def _descendants(self) -> list[int]:
         import psutil
 
-        found: dict[psutil.Process, None] = {}
+        # An orphan is no longer below this process, so search below every process that was seen before.
+        running: dict[psutil.Process, None] = {}  # an ordered set
         for process in self._known:
             with contextlib.suppress(psutil.Error):  # it has exited
-                if process not in found and process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                    found |= dict.fromkeys([process, *process.children(recursive=True)])
-        self._known = list(found)
+                if process not in running and process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                    running |= dict.fromkeys([process, *process.children(recursive=True)])
+
+        self._known = list(running)
         return [process.pid for process in self._known[1:]]
 
 
@@ -259,11 +304,15 @@ def _send(process: int, number: int) -> bool:
 
 
 def _revoke(lease: str, path: str) -> None:
-    """Use the JSON gateway, because importing coord would take ten times as long. On failure the lease expires."""
+    """Revoke a lease on the server with this socket. On failure the lease expires.
+
+    This uses the JSON gateway, because importing coord would take ten times as long.
+    """
     import socket
 
     body = f'{{"ID":{lease}}}'
     request = f"POST /v3/lease/revoke HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as server:
         server.settimeout(1)
         server.connect(path)
@@ -272,10 +321,12 @@ def _revoke(lease: str, path: str) -> None:
 
 
 def _signal_on_death(parent: int, number: int) -> None:
+    """Arrange for this process to receive a signal when `parent` dies."""
     if sys.platform == "linux":
         _prctl(_PR_SET_PDEATHSIG, number)
     else:
         _start_watchdog(parent, number)
+
     if os.getppid() != parent:  # the parent died before prctl, so the kernel will not send the signal
         os.kill(os.getpid(), number)
 
@@ -285,10 +336,12 @@ def _start_watchdog(parent: int, number: int) -> None:
     watched = os.getpid()
     if os.fork():
         return
+
+    # This is the helper. It ends with the watched process, which is its own parent.
     try:
         os.closerange(0, 3)
         while os.getppid() == watched:
-            os.kill(parent, 0)
+            os.kill(parent, 0)  # only checks that it exists
             time.sleep(_POLL_SECONDS)
     except ProcessLookupError:
         os.kill(watched, number)
@@ -308,9 +361,10 @@ def _prctl(option: int, value: int) -> None:
 
 
 def main(mode: str, parent: int, command: list[str]) -> int:
-    """Run the command in one of the modes and return the exit code."""
+    """Run the command in one of the modes and return the exit code. With "poll", `parent` is the pipe."""
     if mode == "exec":
         return exec_command(parent, command)
+
     lease = os.environ.pop("COORD_SUPERVISED_LEASE", "")
     if sys.platform == "linux" and mode == "run":
         return Subreaper(parent, command, lease).run()

@@ -30,31 +30,33 @@ if sys.platform == "linux":
 
     def listeners() -> list[Listener]:
         """Return the listening sockets of this process."""
-        found = []
+        result = []
         for descriptor, identity in _open_files(os.getpid()).items():
             try:  # SOCK_NONBLOCK: otherwise Python changes the mode of borrowed sockets after `setdefaulttimeout`
-                each = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+                borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
             except OSError:
                 continue  # not a socket, or closed in the meantime
+
             with suppress(OSError):
-                if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                    address = None if each.family == socket.AF_UNIX else _address(each.getsockname())
-                    found.append(Listener(address, os.get_blocking(descriptor), identity))
-            each.detach()
-        return found
+                if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    address = None if borrowed.family == socket.AF_UNIX else _address(borrowed.getsockname())
+                    result.append(Listener(address=address, blocking=os.get_blocking(descriptor), identity=identity))
+            borrowed.detach()  # otherwise it would close the application's descriptor
+        return result
 
     def identities(pid: int) -> set[str]:
         """Return a superset of the identities of a process's listening sockets; empty for other users' processes."""
         return set(_open_files(pid).values())
 
     def _open_files(pid: int) -> dict[int, str]:
-        found = {}
+        """Return what each descriptor of a process refers to, such as ``socket:[4711]``."""
+        targets = {}
         directory = "/proc/self/fd" if pid == os.getpid() else f"/proc/{pid}/fd"
-        with suppress(OSError):
+        with suppress(OSError):  # the process has exited, or belongs to another user
             for descriptor in os.listdir(directory):
                 with suppress(OSError):  # closed in the meantime
-                    found[int(descriptor)] = os.readlink(f"{directory}/{descriptor}")
-        return found
+                    targets[int(descriptor)] = os.readlink(f"{directory}/{descriptor}")
+        return targets
 
 else:
 
@@ -65,36 +67,41 @@ else:
 
             # Windows attributes a socket that workers share to the process that bound it.
             parent = multiprocessing.parent_process()
-            return _lasting_listeners(os.getpid()) or (_lasting_listeners(parent.pid or 0) if parent else [])
+            own = _lasting_listeners(os.getpid())
+            if own or parent is None:
+                return own
+            return _lasting_listeners(parent.pid or 0)
         else:
             return _listeners_of(os.getpid())
 
     def identities(pid: int) -> set[str]:
         """Return a superset of the identities of a process's listening sockets; empty for other users' processes."""
-        return {each.identity for each in _listeners_of(pid)}
+        return {listener.identity for listener in _listeners_of(pid)}
 
     def _lasting_listeners(pid: int) -> list[Listener]:
-        """Check twice, because `socket.socketpair` listens briefly on Windows."""
+        """Return the listeners that two checks both find, because `socket.socketpair` listens briefly on Windows."""
         first = _listeners_of(pid)
         if first:
             time.sleep(0.02)
-        return [each for each in _listeners_of(pid) if each in first]
+        return [listener for listener in _listeners_of(pid) if listener in first]
 
     def _listeners_of(pid: int) -> list[Listener]:
+        """Return the listening sockets of a process, as far as psutil can see them."""
         import psutil
 
-        found = []
+        result = []
         with suppress(psutil.Error):
             process = psutil.Process(pid)
-            for each in process.net_connections("tcp"):
-                if each.status == psutil.CONN_LISTEN and each.laddr[1] not in local_sockets.own_ports:
-                    blocking = pid == os.getpid() and _is_blocking(each.fd)
-                    found.append(Listener(_address(each.laddr), blocking, str(each.laddr)))
+            for tcp in process.net_connections("tcp"):
+                if tcp.status == psutil.CONN_LISTEN and tcp.laddr[1] not in local_sockets.own_ports:
+                    blocking = pid == os.getpid() and _is_blocking(tcp.fd)
+                    result.append(Listener(address=_address(tcp.laddr), blocking=blocking, identity=str(tcp.laddr)))
+
             if sys.platform != "win32":  # macOS reports only that a Unix socket is bound, not whether it is listening
-                found += [
-                    Listener(None, False, str(each.laddr)) for each in process.net_connections("unix") if each.laddr
-                ]
-        return found
+                for unix in process.net_connections("unix"):
+                    if unix.laddr:
+                        result.append(Listener(address=None, blocking=False, identity=str(unix.laddr)))
+        return result
 
     def _is_blocking(descriptor: int) -> bool:
         if sys.platform != "win32":
@@ -104,7 +111,8 @@ else:
 
 
 def _address(name: tuple[str, int]) -> tuple[str, int]:
-    return name[0].removeprefix("::ffff:"), name[1]  # gRPC listens on IPv4 addresses through IPv6 sockets
+    host, port = name[:2]  # an IPv6 address has two more parts
+    return host.removeprefix("::ffff:"), port  # gRPC listens on IPv4 addresses through IPv6 sockets
 
 
 def lock_name(name: str) -> int | None:

@@ -36,6 +36,7 @@ _SECRET_BYTES = 32
 _PID_BYTES = 4
 _HANDSHAKE_SECONDS = 5.0
 _LOOPBACK = "127.0.0.1"
+_SOCKET_NAME_BYTES = 37  # the room that `temporary_directory` leaves for its own name and that of a socket
 
 own_ports: dict[int, dict[int, int]] = {}
 """For each port that emulates a Unix socket in this process, a map from client port to client PID."""
@@ -45,38 +46,45 @@ class LoopbackSocket(socket.socket):
     """A TCP socket whose `bind` and `connect` take a path. Accepted connections must pass `admit`."""
 
     def __init__(self) -> None:
-        self._file: int | None = None
-        self.secrets = (b"", b"")
+        self._file: int | None = None  # the descriptor of the locked file, while this socket listens
+        self.secrets = (b"", b"")  # the client's and the listener's
         super().__init__(socket.AF_INET, socket.SOCK_STREAM)
         self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def bind(self, path: Any, /) -> None:
+        """Listen on a free port, and publish it together with new secrets in a file at `path`."""
         sockets.prepare_to_listen(self)
         super().bind((_LOOPBACK, 0))
         self.listen()  # listen first: Windows takes half a second to retry a refused connection
         self.secrets = os.urandom(_SECRET_BYTES), os.urandom(_SECRET_BYTES)
+
+        # As with a Unix socket, binding fails if the path exists.
         os.close(files.open_private(path, os.O_CREAT | os.O_EXCL))
         self._file = files.try_lock(path)
         if self._file is None:
             raise OSError(errno.EADDRINUSE, "Address already in use")
+
         port = self.getsockname()[1]
         own_ports[port] = {}
         files.write_at(self._file, [_MAGIC, *self.secrets, b"%d" % port], 0)
 
     def connect(self, path: Any, /) -> None:
+        """Connect to the listener at `path`, and exchange the secrets."""
         if isinstance(path, tuple):  # from an event loop, on behalf of this module's `connect`
             super().connect(path)
             return
+
         address, ours, theirs = _look_up(path)
         super().connect(address)
         self.sendall(_greeting(ours))
+
         received = b""
         while len(received) < _SECRET_BYTES and (part := self.recv(_SECRET_BYTES - len(received))):
             received += part
         _verify(received, theirs)
 
     def close(self) -> None:
-        file, self._file = self._file, None
+        file, self._file = self._file, None  # taken first, so that a second call does not unlock it again
         if file is not None:
             own_ports.pop(self.getsockname()[1], None)
             files.unlock(file)
@@ -87,13 +95,18 @@ def _look_up(path: str) -> tuple[tuple[str, int], bytes, bytes]:
     """Return the listener's address, the client's secret and the listener's secret."""
     with open(files.open_private(path), "rb") as file:
         content = file.read(256)
+
     if not files.is_private(Path(path)):
         raise PermissionError(errno.EACCES, "The socket file is accessible to other users", path)
     # Windows takes two seconds to refuse a connection, so use the lock to check for a listener.
     if not content.startswith(_MAGIC) or not files.is_locked(path):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-    rest, size = content.removeprefix(_MAGIC), _SECRET_BYTES
-    return (_LOOPBACK, int(rest[2 * size :])), rest[:size], rest[size : 2 * size]
+
+    content = content.removeprefix(_MAGIC)
+    client_secret = content[:_SECRET_BYTES]
+    listener_secret = content[_SECRET_BYTES : 2 * _SECRET_BYTES]
+    port = int(content[2 * _SECRET_BYTES :])
+    return (_LOOPBACK, port), client_secret, listener_secret
 
 
 def _greeting(secret: bytes) -> bytes:
@@ -108,7 +121,9 @@ def _verify(received: bytes, secret: bytes) -> None:
 
 
 async def _receive(connected: socket.socket, size: int) -> bytes:
-    loop, received = asyncio.get_running_loop(), b""
+    """Read `size` bytes, or fewer if the peer closes the connection."""
+    loop = asyncio.get_running_loop()
+    received = b""
     while len(received) < size and (part := await loop.sock_recv(connected, size - len(received))):
         received += part
     return received
@@ -128,6 +143,7 @@ async def connect(made: socket.socket, address: Any) -> None:
     if not isinstance(made, LoopbackSocket):
         await loop.sock_connect(made, address)
         return
+
     address, ours, theirs = _look_up(address)
     await loop.sock_connect(made, address)
     await loop.sock_sendall(made, _greeting(ours))
@@ -145,14 +161,21 @@ async def admit(listening: socket.socket, accepted: socket.socket) -> None:
     Raises:
         OSError: If the client is not authorized.
     """
-    if isinstance(listening, LoopbackSocket):
-        theirs, ours = listening.secrets
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        async with asyncio.timeout(_HANDSHAKE_SECONDS):
-            _verify(await _receive(accepted, _SECRET_BYTES), theirs)
-            pid = int.from_bytes(await _receive(accepted, _PID_BYTES))
-            own_ports.get(accepted.getsockname()[1], {})[accepted.getpeername()[1]] = pid
-            await asyncio.get_running_loop().sock_sendall(accepted, ours)
+    if not isinstance(listening, LoopbackSocket):
+        return
+
+    theirs, ours = listening.secrets
+    accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    async with asyncio.timeout(_HANDSHAKE_SECONDS):
+        _verify(await _receive(accepted, _SECRET_BYTES), theirs)
+
+        # Record the client's PID for `peer_pid`.
+        pid = int.from_bytes(await _receive(accepted, _PID_BYTES))
+        clients = own_ports.get(accepted.getsockname()[1], {})
+        client_port = accepted.getpeername()[1]
+        clients[client_port] = pid
+
+        await asyncio.get_running_loop().sock_sendall(accepted, ours)
 
 
 async def open_connection(path: str, **tls: Any) -> Streams:
@@ -189,15 +212,17 @@ def temporary_directory(prefix: str) -> str:
     """Create a private directory whose path is short enough for the sockets in it."""
     import tempfile
 
-    default = tempfile.gettempdir()
-    too_long = NATIVE and len(os.fsencode(default)) > PATH_MAX - 37  # happens with some build tools
-    return tempfile.mkdtemp(prefix=prefix, dir="/tmp" if too_long else default)
+    parent = tempfile.gettempdir()
+    if NATIVE and len(os.fsencode(parent)) > PATH_MAX - _SOCKET_NAME_BYTES:  # happens with some build tools
+        parent = "/tmp"
+    return tempfile.mkdtemp(prefix=prefix, dir=parent)
 
 
 def bind_unnamed() -> tuple[socket.socket, str]:
     """Bind a socket that needs no file, and return it with its gRPC target. Any local process can connect."""
     if sys.platform == "linux":
-        name, bound = f"coord-{os.urandom(8).hex()}", new_socket()
+        name = f"coord-{os.urandom(8).hex()}"
+        bound = new_socket()
         bound.bind(f"\0{name}")
         return bound, f"unix-abstract:{name}"
     else:
@@ -212,5 +237,7 @@ def send_datagram(address: str, message: bytes) -> None:
     if sys.platform == "win32":
         raise OSError(errno.EAFNOSUPPORT, "Windows has no Unix datagram sockets")
     else:
+        if address.startswith("@"):
+            address = "\0" + address[1:]
         with socket.socket(FAMILY, socket.SOCK_DGRAM) as sender:
-            sender.sendto(message, "\0" + address[1:] if address.startswith("@") else address)
+            sender.sendto(message, address)

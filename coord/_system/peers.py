@@ -12,7 +12,8 @@ from pathlib import Path
 from coord._system.local_sockets import FAMILY, LoopbackSocket, own_ports
 
 _UCRED = struct.Struct("iII")  # pid, uid, gid
-_SOL_LOCAL, _LOCAL_PEERPID = 0, 2
+_SOL_LOCAL = 0  # macOS
+_LOCAL_PEERPID = 2
 
 
 def peer_pid(connected: socket.socket) -> int:
@@ -24,51 +25,75 @@ def peer_pid(connected: socket.socket) -> int:
         if isinstance(connected, LoopbackSocket):
             return 0  # only clients send their PID
         if connected.family != FAMILY:
-            theirs, ours = connected.getpeername()[:2], connected.getsockname()[:2]
-            clients = own_ports.get(ours[1]) if ours[0] == "127.0.0.1" else None
-            return _tcp_owner(theirs, ours) if clients is None else clients.get(theirs[1], 0)
+            return _tcp_peer_pid(connected)
+
         if sys.platform == "linux":
-            return int(_UCRED.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])
+            pid, _, _ = _UCRED.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+            return int(pid)
         else:
             return connected.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID)
     except OSError:  # the peer has disconnected
         return 0
 
 
+def _tcp_peer_pid(connected: socket.socket) -> int:
+    """Return the PID of the peer of a TCP connection, or 0 if it is unknown."""
+    peer_host, peer_port = connected.getpeername()[:2]
+    host, port = connected.getsockname()[:2]
+
+    # The client of an emulated Unix socket has sent its PID.
+    clients = own_ports.get(port) if host == "127.0.0.1" else None
+    if clients is not None:
+        return clients.get(peer_port, 0)
+
+    return _tcp_owner(local=(peer_host, peer_port), remote=(host, port))
+
+
 if sys.platform == "linux":
 
     def _tcp_owner(local: tuple[str, int], remote: tuple[str, int]) -> int:
-        # A client may have connected to an IPv4 address from an IPv6 socket.
+        """Return the PID of the child process that has a socket with these addresses, or 0."""
+        # Compare only the ports: a client may have connected to an IPv4 address from an IPv6 socket.
+        wanted_ports = [local[1], remote[1]]
         for table in Path("/proc/net").glob("tcp*"):
             for line in table.read_text().splitlines()[1:]:
                 fields = line.split()
-                if [int(each.rpartition(":")[2], 16) for each in fields[1:3]] == [local[1], remote[1]]:
-                    return _child_with_file(f"socket:[{fields[9]}]")
+                ports = [int(address.rpartition(":")[2], 16) for address in fields[1:3]]
+                if ports == wanted_ports:
+                    inode = fields[9]
+                    return _child_with_file(f"socket:[{inode}]")
         return 0
 
     def _child_with_file(name: str) -> int:
-        """Searching all processes, as psutil does, would take longer than a client waits for its connection."""
+        """Return the PID of the child process that has this file open, or 0.
+
+        Searching all processes, as psutil does, would take longer than a client waits for its connection.
+        """
         children: list[str] = []
         for task in Path("/proc/self/task").glob("*/children"):
             with suppress(OSError):  # the thread has exited
                 children += task.read_text().split()
+
         for child in children:
             with suppress(OSError):  # the process has exited
-                if any(os.readlink(each) == name for each in Path(f"/proc/{child}/fd").iterdir()):
+                if any(os.readlink(descriptor) == name for descriptor in Path(f"/proc/{child}/fd").iterdir()):
                     return int(child)
         return 0
 
 else:
 
     def _tcp_owner(local: tuple[str, int], remote: tuple[str, int]) -> int:
+        """Return the PID of the process that has a socket with these addresses, or 0."""
         import psutil
 
         if sys.platform == "win32":
-            owners = (each.pid for each in psutil.net_connections("tcp") if (each.laddr, each.raddr) == (local, remote))
-            return next(owners, 0) or 0
+            for tcp in psutil.net_connections("tcp"):
+                if (tcp.laddr, tcp.raddr) == (local, remote):
+                    return tcp.pid or 0
+            return 0
         else:
             for process in (psutil.Process(), *psutil.Process().children()):  # only root can read the whole table
                 with suppress(psutil.Error):
-                    if any((each.laddr, each.raddr) == (local, remote) for each in process.net_connections("tcp")):
+                    if any((tcp.laddr, tcp.raddr) == (local, remote) for tcp in process.net_connections("tcp")):
                         return process.pid
             return 0

@@ -20,6 +20,9 @@ else:
     HANGUP = signal.SIGHUP
     KILL = signal.SIGKILL
 
+_WINDOWS_EXITED = (5, 87)
+"""The errors with which Windows refuses to kill a process that has exited: access denied, and invalid parameter."""
+
 
 def signal_main_thread(number: int) -> None:
     """Signal the main thread directly. While blocked, it would miss a signal delivered to another thread."""
@@ -41,7 +44,8 @@ def terminate(pid: int) -> None:
     try:
         os.kill(pid, signal.SIGTERM)
     except OSError as error:
-        if not isinstance(error, ProcessLookupError) and getattr(error, "winerror", None) not in (5, 87):
+        has_exited = isinstance(error, ProcessLookupError) or getattr(error, "winerror", None) in _WINDOWS_EXITED
+        if not has_exited:
             raise
 
 
@@ -134,9 +138,11 @@ def resource_usage() -> dict[str, float]:
     process = psutil.Process()
     memory = process.memory_info()
     usage: dict[str, float] = {"resident_memory_bytes": memory.rss, "virtual_memory_bytes": memory.vms}
+
     if sys.platform == "win32":
         return usage | {"open_fds": process.num_handles(), "max_fds": 1 << 24}
     else:
         import resource
 
-        return usage | {"open_fds": process.num_fds(), "max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0]}
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return usage | {"open_fds": process.num_fds(), "max_fds": soft_limit}

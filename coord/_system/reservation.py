@@ -23,6 +23,7 @@ def reserve(path: Path, on_wait: Callable[[], object]) -> None:
         # Containers may share a network namespace, and have different directories at the same path.
         mounts = os.readlink("/proc/self/ns/mnt") if os.path.islink("/proc/self/ns/mnt") else ""
         name = "\0coord-" + hashlib.sha256(os.fsencode(f"{os.getuid()} {mounts} {path.resolve()}")).hexdigest()
+
         while not _bind(name):
             if not _wait_for_owner(name, on_wait):
                 _bind(name)  # in case the owner has just exited
@@ -32,26 +33,29 @@ def reserve(path: Path, on_wait: Callable[[], object]) -> None:
 if sys.platform == "linux":
 
     def _bind(name: str) -> bool:
+        """Bind a name until this process exits. Return False if it is taken."""
         with socket.socket(socket.AF_UNIX) as reservation:
             try:
                 reservation.bind(name)
             except OSError:
                 return False
             reservation.listen()
-            reservation.detach()
+            reservation.detach()  # the descriptor stays open
         return True
 
     def _wait_for_owner(name: str, on_wait: Callable[[], object]) -> bool:
         """Wait until the owner exits. Return False if it is not this user, since anyone can bind any name."""
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.setblocking(False)
+            connection.settimeout(0)  # non-blocking
             if connection.connect_ex(name):
                 return False
+
             _, user, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
             if user != os.geteuid():
                 return False
+
             on_wait()
-            connection.setblocking(True)
+            connection.settimeout(None)
             with suppress(ConnectionResetError):  # the connection is never accepted, and ends with the listener
                 connection.recv(1)
         return True

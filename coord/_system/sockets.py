@@ -29,10 +29,13 @@ class Poll(Protocol):
 SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
 """Without this flag, a broken connection kills a program that has reset SIGPIPE, as command-line tools do."""
 
-READABLE, WRITABLE = 0x1, 0x4  # POLLIN and POLLOUT
+READABLE = 0x1  # POLLIN
+WRITABLE = 0x4  # POLLOUT
 
 
 class _SelectPoll:
+    """A `Poll` for Windows, which has only `select`."""
+
     def __init__(self) -> None:
         self._descriptors: dict[int, list[int]] = {READABLE: [], WRITABLE: []}
         self._sockets: list[socket.socket] = []
@@ -44,10 +47,14 @@ class _SelectPoll:
 
     def poll(self, milliseconds: float) -> bool:
         try:
-            if any(select.select(self._descriptors[READABLE], self._descriptors[WRITABLE], [], milliseconds / 1000)):
+            ready = select.select(self._descriptors[READABLE], self._descriptors[WRITABLE], [], milliseconds / 1000)
+            if any(ready):
                 return True
-            for each in self._sockets if milliseconds else ():
-                each.send(b"")  # fails if another thread has shut the socket down, which select() does not report
+
+            # Sending fails if another thread has shut the socket down, which select() does not report.
+            if milliseconds:
+                for connection in self._sockets:
+                    connection.send(b"")
         except OSError as error:
             if error.errno is None:
                 raise  # from a signal handler
@@ -79,6 +86,7 @@ def hangup_check(connected: socket.socket) -> Callable[[], object]:
 
 
 def _is_at_end(connected: socket.socket) -> bool:
+    """Return whether a non-blocking socket has been closed by its peer, or has failed."""
     try:
         return not connected.recv(1, socket.MSG_PEEK)
     except OSError as error:
@@ -109,5 +117,6 @@ def describe(error: OSError) -> str:
         return known.get(type(error)) or error.strerror or str(error)
     else:
         # Name lookup errors have negative codes on Linux and positive ones on macOS.
-        is_system_error = error.errno and error.errno > 0 and not isinstance(error, socket.gaierror)
-        return os.strerror(error.errno or 0) if is_system_error else error.strerror or str(error)
+        if error.errno and error.errno > 0 and not isinstance(error, socket.gaierror):
+            return os.strerror(error.errno)
+        return error.strerror or str(error)

@@ -15,7 +15,10 @@ if sys.platform == "linux":
         __slots__ = ("_event",)
 
         def __init__(self, *, blocking: bool = False) -> None:
-            self._event = os.eventfd(0, os.EFD_CLOEXEC | (0 if blocking else os.EFD_NONBLOCK))
+            flags = os.EFD_CLOEXEC
+            if not blocking:
+                flags |= os.EFD_NONBLOCK
+            self._event = os.eventfd(0, flags)
 
         def fileno(self) -> int:
             return self._event
@@ -43,9 +46,11 @@ else:
             reader, writer = socket.socketpair()
             if sys.platform == "win32":
                 writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._reader, self._writer = _End(fileno=reader.detach()), _End(fileno=writer.detach())
+
+            self._reader = _End(fileno=reader.detach())
+            self._writer = _End(fileno=writer.detach())
             self._reader.setblocking(blocking)
-            self._writer.setblocking(False)
+            self._writer.settimeout(0)  # non-blocking
 
         def fileno(self) -> int:
             return self._reader.fileno()

@@ -17,10 +17,12 @@ from typing import Any
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
 _advapi32 = ctypes.WinDLL("advapi32", use_last_error=True)
 _ntdll = ctypes.WinDLL("ntdll")
-_kernel32.CreateFileW.restype = _kernel32.CreateJobObjectW.restype = ctypes.c_ssize_t
+_kernel32.CreateFileW.restype = ctypes.c_ssize_t
+_kernel32.CreateJobObjectW.restype = ctypes.c_ssize_t
 
 
 def _check(succeeded: int, path: object = None) -> None:
+    """Raise the thread's last Windows error if a call has failed."""
     if not succeeded:
         error = ctypes.WinError(ctypes.get_last_error())
         error.filename = path
@@ -32,6 +34,7 @@ def _check(succeeded: int, path: object = None) -> None:
 _CURRENT_PROCESS_TOKEN = c_void_p(-4)
 _TOKEN_USER = 1
 _OWNER_AND_DACL = 0x1 | 0x4
+_SDDL_REVISION = 1
 _PRIVILEGED = ("S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4")
 """SYSTEM and Administrators (the equivalent of root), and the two placeholders for a file's owner."""
 
@@ -41,6 +44,7 @@ class _SecurityAttributes(ctypes.Structure):
 
 
 def _take_string(text: wintypes.LPWSTR) -> str:
+    """Return a string that Windows has allocated, and free it."""
     value = text.value or ""
     _kernel32.LocalFree(text)
     return value
@@ -64,7 +68,9 @@ def _expand_alias(trustee: str) -> str:
 
 @functools.cache
 def _current_user() -> str:
-    buffer, size = ctypes.create_string_buffer(256), wintypes.DWORD()
+    """Return the SID of the user that runs this process."""
+    buffer = ctypes.create_string_buffer(256)
+    size = wintypes.DWORD()
     _check(_advapi32.GetTokenInformation(_CURRENT_PROCESS_TOKEN, _TOKEN_USER, buffer, len(buffer), byref(size)))
     return _sid_string(c_void_p.from_buffer(buffer))
 
@@ -72,24 +78,35 @@ def _current_user() -> str:
 @functools.cache
 def _private_attributes() -> _SecurityAttributes:
     """Full access for this user, none for others, and nothing inherited from the parent directory."""
-    descriptor, sddl = c_void_p(), f"D:P(A;OICI;FA;;;{_current_user()})"
-    _check(_advapi32.ConvertStringSecurityDescriptorToSecurityDescriptorW(sddl, 1, byref(descriptor), None))
-    return _SecurityAttributes(ctypes.sizeof(_SecurityAttributes), descriptor, False)
+    sddl = f"D:P(A;OICI;FA;;;{_current_user()})"
+    descriptor = c_void_p()
+    from_sddl = _advapi32.ConvertStringSecurityDescriptorToSecurityDescriptorW
+    _check(from_sddl(sddl, _SDDL_REVISION, byref(descriptor), None))
+    return _SecurityAttributes(length=ctypes.sizeof(_SecurityAttributes), descriptor=descriptor, inherit=False)
 
 
 def is_private(path: str) -> bool:
     """Whether the file belongs to this user and grants nothing to other unprivileged users."""
-    descriptor, size, text = ctypes.create_string_buffer(1 << 16), wintypes.DWORD(), wintypes.LPWSTR()
+    descriptor = ctypes.create_string_buffer(1 << 16)
+    size = wintypes.DWORD()
     _check(_advapi32.GetFileSecurityW(path, _OWNER_AND_DACL, descriptor, len(descriptor), byref(size)), path)
+
+    # As text, it has the form O:owner D:flags(type;flags;rights;object;inherited object;trustee)...
+    text = wintypes.LPWSTR()
     to_sddl = _advapi32.ConvertSecurityDescriptorToStringSecurityDescriptorW
-    _check(to_sddl(descriptor, 1, _OWNER_AND_DACL, byref(text), None))
-    # O:owner D:flags(type;flags;rights;object;inherited object;trustee)...
-    found = re.fullmatch(r"O:(.+?)D:[PAIR]*(\(.+\))", _take_string(text))
-    if found is None:
+    _check(to_sddl(descriptor, _SDDL_REVISION, _OWNER_AND_DACL, byref(text), None))
+    match = re.fullmatch(r"O:(.+?)D:[PAIR]*\((.+)\)", _take_string(text))
+    if match is None:
         return False  # without an ACL, as on FAT, everyone has access
-    entries = [entry.split(";") for entry in found[2][1:-1].split(")(")]
-    trustees = [found[1], *(entry[5] for entry in entries if entry[0] != "D")]
-    return all(_expand_alias(each) in (_current_user(), *_PRIVILEGED) for each in trustees)
+    owner, entries = match.groups()
+
+    # An entry of type "D" denies access. Any other may grant it.
+    trustees = [owner]
+    for entry in entries.split(")("):
+        entry_type, _, _, _, _, trustee, *_ = entry.split(";")
+        if entry_type != "D":
+            trustees.append(trustee)
+    return all(_expand_alias(trustee) in (_current_user(), *_PRIVILEGED) for trustee in trustees)
 
 
 def make_private_directory(path: str) -> None:
@@ -101,7 +118,13 @@ def make_private_directory(path: str) -> None:
 
 _READ_WRITE = wintypes.DWORD(0xC0000000)
 _SHARE_READ_WRITE_DELETE = 0x7
-_DISPOSITIONS = {os.O_CREAT | os.O_EXCL: 1, os.O_CREAT | os.O_TRUNC: 2, 0: 3, os.O_CREAT: 4}
+_DISPOSITIONS = {
+    os.O_CREAT | os.O_EXCL: 1,  # CREATE_NEW
+    os.O_CREAT | os.O_TRUNC: 2,  # CREATE_ALWAYS
+    0: 3,  # OPEN_EXISTING
+    os.O_CREAT: 4,  # OPEN_ALWAYS
+}
+_INVALID_HANDLE = -1
 _NORMAL_FILE = 0x80
 
 
@@ -111,7 +134,7 @@ def open_file(path: str, flags: int) -> int:
     handle = _kernel32.CreateFileW(
         path, _READ_WRITE, _SHARE_READ_WRITE_DELETE, attributes, _DISPOSITIONS[flags], _NORMAL_FILE, None
     )
-    _check(handle != -1, path)
+    _check(handle != _INVALID_HANDLE, path)
     return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
 
@@ -119,7 +142,8 @@ def open_file(path: str, flags: int) -> int:
 
 CREATE_SUSPENDED = 0x4
 
-_ACCOUNTING, _EXTENDED_LIMITS = 1, 9
+_ACCOUNTING = 1
+_EXTENDED_LIMITS = 9
 _KILL_ON_JOB_CLOSE = 0x2000
 
 
@@ -152,20 +176,23 @@ class Job:
         """Adopt a `subprocess.Popen` that was started with `CREATE_SUSPENDED`, and resume it."""
         process = c_void_p(int(suspended._handle))
         self._handle = c_void_p(_kernel32.CreateJobObjectW(None, None))
+
         try:
             self._set_flags(_KILL_ON_JOB_CLOSE)
             _check(_kernel32.AssignProcessToJobObject(self._handle, process))
         except OSError:
             suspended.kill()
             raise
+
         _ntdll.NtResumeProcess(process)
 
     @property
     def empty(self) -> bool:
         """Whether all processes have exited."""
-        found = _Accounting()
-        _check(_kernel32.QueryInformationJobObject(self._handle, _ACCOUNTING, byref(found), ctypes.sizeof(found), None))
-        return not found.active
+        accounting = _Accounting()
+        size = ctypes.sizeof(accounting)
+        _check(_kernel32.QueryInformationJobObject(self._handle, _ACCOUNTING, byref(accounting), size, None))
+        return not accounting.active
 
     def kill(self, code: int) -> None:
         """Terminate all processes with this exit code."""
