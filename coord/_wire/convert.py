@@ -48,8 +48,8 @@ _BY_CREATION = rpc_pb2.RangeRequest.CREATE
 
 def request(op: Op, namespace: bytes = b"") -> Any:
     """Create the request for an operation."""
-    kind, _, fill = _FILL[type(op)]
-    message = kind()
+    message_type, _, fill = _FILL[type(op)]
+    message = message_type()
     fill(message, op, namespace)
     return message
 
@@ -58,17 +58,26 @@ def join_request(op: Join, namespace: bytes = b"") -> rpc_pb2.TxnRequest:
     """Create the request for joining a queue."""
     request = rpc_pb2.TxnRequest()
     key = namespace + op.key
+
+    # If the key does not exist …
     missing = request.compare.add()
     missing.key = key
     missing.target = Attribute.CREATE  # type: ignore[assignment]  # same numbers as the protobuf enum
     missing.create_revision = 0
+
+    # … read the newest keys of the queue, and then create it.
     earlier = request.success.add().request_range
-    earlier.key, earlier.range_end = namespace + op.start, namespace + op.end
-    earlier.limit, earlier.sort_order, earlier.sort_target = op.limit, _NEWEST_FIRST, _BY_CREATION
+    earlier.key = namespace + op.start
+    earlier.range_end = namespace + op.end
+    earlier.limit = op.limit
+    earlier.sort_order = _NEWEST_FIRST
+    earlier.sort_target = _BY_CREATION
     put = request.success.add().request_put
     put.key = key
     put.value = op.value
     put.lease = op.lease
+
+    # Otherwise an earlier request has created it, so read its revision.
     existing = request.failure.add().request_range
     existing.key = key
     existing.keys_only = True
@@ -97,6 +106,7 @@ def _fill_range(request: rpc_pb2.RangeRequest, op: Get, namespace: bytes) -> Non
         request.keys_only = True
     if op.count_only:
         request.count_only = True
+
     if op.min_mod_revision or op.max_mod_revision or op.min_create_revision or op.max_create_revision:
         request.min_mod_revision = op.min_mod_revision
         request.max_mod_revision = op.max_mod_revision
@@ -139,10 +149,11 @@ def _fill_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
     compares = request.compare
     for compare in op.compares:
         _fill_compare(compares.add(), compare, namespace)
+
     for ops, branch in ((op.then, request.success), (op.otherwise, request.failure)):
-        for each in ops:
-            _, field, fill = _FILL[type(each)]
-            fill(getattr(branch.add(), field), each, namespace)
+        for nested in ops:
+            _, field, fill = _FILL[type(nested)]
+            fill(getattr(branch.add(), field), nested, namespace)
 
 
 _FILL: dict[type[Op], tuple[Callable[[], Any], str, Callable[[Any, Any, bytes], None]]] = {
@@ -152,6 +163,9 @@ _FILL: dict[type[Op], tuple[Callable[[], Any], str, Callable[[Any, Any, bytes], 
     Txn: (rpc_pb2.TxnRequest, "request_txn", _fill_txn),
 }
 """For each operation: its message, its field in a transaction, and the function that fills the message."""
+
+
+# The results of reads and writes are built with positional arguments, because keywords would slow down every request.
 
 
 def header(message: rpc_pb2.ResponseHeader) -> Header:
@@ -176,27 +190,31 @@ def key_values(messages: Iterable[mvcc_pb2.KeyValue], namespace: bytes = b"") ->
     strip = len(namespace)
     return tuple(
         [
-            _new(KeyValue, (m.key[strip:], m.value, m.create_revision, m.mod_revision, m.version, m.lease))
-            for m in messages
+            _new(KeyValue, (kv.key[strip:], kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+            for kv in messages
         ]
     )
 
 
 def range_result(message: rpc_pb2.RangeResponse, namespace: bytes = b"") -> RangeResult:
     """Convert the response to a read."""
-    items = key_values(kvs[:], namespace) if (kvs := message.kvs) else ()
+    kvs = message.kvs
+    items = key_values(kvs[:], namespace) if kvs else ()  # a slice is faster to iterate over than the field
     return RangeResult(header(message.header), items, message.more, message.count)
 
 
 def put_result(message: rpc_pb2.PutResponse, namespace: bytes = b"") -> PutResult:
     """Convert the response to a write."""
-    previous = key_value(message.prev_kv, namespace) if message.HasField("prev_kv") else None
+    previous = None
+    if message.HasField("prev_kv"):
+        previous = key_value(message.prev_kv, namespace)
     return PutResult(header(message.header), previous)
 
 
 def delete_result(message: rpc_pb2.DeleteRangeResponse, namespace: bytes = b"") -> DeleteResult:
     """Convert the response to a deletion."""
-    previous = key_values(kvs, namespace) if (kvs := message.prev_kvs) else ()
+    kvs = message.prev_kvs
+    previous = key_values(kvs, namespace) if kvs else ()
     return DeleteResult(header(message.header), message.deleted, previous)
 
 
@@ -207,11 +225,11 @@ def txn_result(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> TxnResul
         RequestError: If a result is empty.
     """
     results: list[Result] = []
-    for each in message.responses[:]:  # three times as fast as iterating over the field
-        kind = each.WhichOneof("response")
+    for response in message.responses[:]:  # three times as fast as iterating over the field
+        kind = response.WhichOneof("response")
         if kind is None:
             raise RequestError("the response to a transaction contains an empty result")
-        results.append(_READ[kind](getattr(each, kind), namespace))
+        results.append(_READ[kind](getattr(response, kind), namespace))
     return TxnResult(header(message.header), message.succeeded, tuple(results))
 
 
@@ -224,11 +242,15 @@ _READ: dict[str, Callable[[Any, bytes], Result]] = {
 
 
 def joined(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> Joined:
-    """Convert the response to a queue join."""
-    found = message.responses[0].response_range
+    """Convert the response to `join_request`. Both of its branches begin with a read."""
+    read = message.responses[0].response_range
     if message.succeeded:
-        return Joined(message.header.revision, key_values(found.kvs, namespace) if found.count else ())
-    return Joined(found.kvs[0].create_revision if found.kvs else 0, None)
+        ahead = key_values(read.kvs, namespace) if read.count else ()
+        return Joined(message.header.revision, ahead)
+
+    # The key already existed, and the read is of that key.
+    fence = read.kvs[0].create_revision if read.kvs else 0
+    return Joined(fence, ahead=None)
 
 
 def lease_grant(message: rpc_pb2.LeaseGrantResponse | rpc_pb2.LeaseKeepAliveResponse) -> LeaseGrant:
@@ -239,8 +261,8 @@ def lease_grant(message: rpc_pb2.LeaseGrantResponse | rpc_pb2.LeaseKeepAliveResp
 def lease_info(message: rpc_pb2.LeaseTimeToLiveResponse, namespace: bytes = b"") -> LeaseInfo:
     """Convert the state of a lease, omitting keys outside the namespace."""
     strip = len(namespace)
-    keys = tuple([k[strip:] for k in message.keys if k.startswith(namespace)])
-    return LeaseInfo(message.ID, message.TTL, message.grantedTTL, keys)
+    keys = tuple([key[strip:] for key in message.keys if key.startswith(namespace)])
+    return LeaseInfo(id=message.ID, remaining=message.TTL, granted=message.grantedTTL, keys=keys)
 
 
 def lease_ids(message: rpc_pb2.LeaseLeasesResponse) -> tuple[int, ...]:
@@ -251,41 +273,46 @@ def lease_ids(message: rpc_pb2.LeaseLeasesResponse) -> tuple[int, ...]:
 def member(message: rpc_pb2.Member) -> ClusterMember:
     """Convert a member."""
     return ClusterMember(
-        message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner
+        id=message.ID,
+        name=message.name,
+        peer_urls=tuple(message.peerURLs),
+        client_urls=tuple(message.clientURLs),
+        learner=message.isLearner,
     )
 
 
 def members(message: Any) -> tuple[ClusterMember, ...]:
     """Convert the members in any response of the cluster service."""
-    return tuple([member(m) for m in message.members])
+    return tuple([member(listed) for listed in message.members])
 
 
 def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatus:
     """Convert the status of an endpoint."""
+    # The bundled server adds fields that etcd's message does not declare. Parsing its bytes again reveals them.
     extension = StatusExtension.FromString(message.SerializeToString())
     return ServerStatus(
-        header(message.header),
-        endpoint,
-        message.version,
-        message.dbSize,
-        message.dbSizeInUse,
-        message.leader,
-        message.raftIndex,
-        message.raftTerm,
-        message.raftAppliedIndex,
-        tuple(message.errors),
-        message.isLearner,
-        message.dbSizeQuota,
-        extension.coord_version,
-        extension.peer_certificate_expiry,
-        extension.disk_full,
+        header=header(message.header),
+        endpoint=endpoint,
+        version=message.version,
+        db_size=message.dbSize,
+        db_size_in_use=message.dbSizeInUse,
+        leader=message.leader,
+        raft_index=message.raftIndex,
+        raft_term=message.raftTerm,
+        raft_applied_index=message.raftAppliedIndex,
+        errors=tuple(message.errors),
+        learner=message.isLearner,
+        db_size_quota=message.dbSizeQuota,
+        coord_version=extension.coord_version,
+        peer_certificate_expiry=extension.peer_certificate_expiry,
+        disk_full=extension.disk_full,
     )
 
 
 def alarms(message: rpc_pb2.AlarmResponse) -> tuple[Alarm, ...]:
     """Convert the alarms. An unknown kind from a newer server is reported by number."""
     kinds = {value: name for name, value in rpc_pb2.AlarmType.items()}
-    return tuple([Alarm(a.memberID, kinds.get(a.alarm, str(a.alarm))) for a in message.alarms])
+    return tuple([Alarm(raised.memberID, kinds.get(raised.alarm, str(raised.alarm))) for raised in message.alarms])
 
 
 def keyspace_hash(message: rpc_pb2.HashKVResponse) -> KeyspaceHash:

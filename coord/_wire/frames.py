@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from coord._wire import hpack
 
+# Frame types
 DATA = 0
 HEADERS = 1
 PRIORITY = 2
@@ -22,11 +23,13 @@ GOAWAY = 7
 WINDOW_UPDATE = 8
 CONTINUATION = 9
 
+# Flags
 END_STREAM = ACK = 0x1
 END_HEADERS = 0x4
 PADDED = 0x8
 PRIORITISED = 0x20
 
+# Error codes
 NO_ERROR = 0
 PROTOCOL_ERROR = 1
 INTERNAL_ERROR = 2
@@ -38,6 +41,7 @@ CANCEL = 8
 COMPRESSION_ERROR = 9
 ENHANCE_YOUR_CALM = 11
 
+# Settings
 ENABLE_PUSH = 2
 MAX_CONCURRENT_STREAMS = 3
 INITIAL_WINDOW_SIZE = 4
@@ -68,18 +72,23 @@ TWO_NUMBERS = struct.Struct(">LL")
 
 # The header blocks of a successful response. They use only the HPACK static table, so their bytes are constant. The
 # first byte sets the dynamic table size to 0, as clients that request a smaller table expect.
-_NO_TABLE, _STATUS_200, _CONTENT_TYPE = b"\x20", b"\x88", b"\x0f\x10\x10application/grpc"
+_NO_TABLE = b"\x20"
+_STATUS_200 = b"\x88"
+_CONTENT_TYPE = b"\x0f\x10\x10application/grpc"
 _STARTED = _NO_TABLE + _STATUS_200 + _CONTENT_TYPE
 _ENDED_WELL = b"\x00\x0bgrpc-status\x010"
-_ANSWER = struct.Struct(f">5sL{len(_STARTED)}sHBBBLBL")
-_ANSWER_END = struct.Struct(f">5sL{len(_ENDED_WELL)}s")
+
+# The frame headers of these two blocks, without the stream ID.
 _START_HEAD = bytes((0, 0, len(_STARTED), HEADERS, END_HEADERS))
 _END_HEAD = bytes((0, 0, len(_ENDED_WELL), HEADERS, END_HEADERS | END_STREAM))
 
+# Every call needs several of these parts in a row, so one `Struct` packs them together.
+_ANSWER = struct.Struct(f">5sL{len(_STARTED)}sHBBBLBL")  # a HEADERS frame, then `HEAD` and `PREFIX` of a DATA frame
+_ANSWER_END = struct.Struct(f">5sL{len(_ENDED_WELL)}s")  # the HEADERS frame of the trailers
+_REQUEST_DATA = struct.Struct(">HBBBLBL")  # `HEAD` and `PREFIX`
+_RESET = struct.Struct(">HBBBLL")  # `HEAD` and the error code
 
 _SECONDS_MAX = 99_999_999  # grpc-timeout has at most eight digits
-_REQUEST_DATA = struct.Struct(">HBBBLBL")
-_RESET = struct.Struct(">HBBBLL")
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
@@ -92,32 +101,39 @@ def call_headers(
     authority: str, path: str, seconds: int | None, metadata: Sequence[tuple[str, str]], *, secure: bool = False
 ) -> bytes:
     """Encode the headers of a request. `seconds` is its timeout, None for no limit."""
-    given = [
-        *((":method", "POST"), (":scheme", "https" if secure else "http"), (":path", path), (":authority", authority)),
-        *(("te", "trailers"), ("content-type", "application/grpc"), ("user-agent", "coord")),
+    fields = [
+        (":method", "POST"),
+        (":scheme", "https" if secure else "http"),
+        (":path", path),
+        (":authority", authority),
+        ("te", "trailers"),
+        ("content-type", "application/grpc"),
+        ("user-agent", "coord"),
         *metadata,
     ]
     if seconds is not None:
-        given.append(("grpc-timeout", f"{min(seconds, _SECONDS_MAX)}S"))
-    return b"".join(hpack.plain(name.encode(), value.encode()) for name, value in given)
+        fields.append(("grpc-timeout", f"{min(seconds, _SECONDS_MAX)}S"))
+    return b"".join(hpack.plain(name.encode(), value.encode()) for name, value in fields)
 
 
 def headers(stream_id: int, block: bytes) -> bytes:
     """Encode the header block of a stream in as many frames as necessary."""
-    parts = [block[at : at + PAYLOAD_MAX] for at in range(0, len(block), PAYLOAD_MAX)]
-    last = len(parts) - 1
-    return b"".join(
-        frame(CONTINUATION if number else HEADERS, END_HEADERS if number == last else 0, stream_id, part)
-        for number, part in enumerate(parts)
-    )
+    encoded = []
+    for offset in range(0, len(block), PAYLOAD_MAX):
+        part_end = offset + PAYLOAD_MAX
+        kind = HEADERS if offset == 0 else CONTINUATION
+        flags = END_HEADERS if part_end >= len(block) else 0
+        encoded.append(frame(kind, flags, stream_id, block[offset:part_end]))
+    return b"".join(encoded)
 
 
 def request(stream_id: int, headers: bytes, message: bytes) -> bytes:
     """Encode a complete unary request: header block and message."""
-    size, listed = len(message) + PREFIX_BYTES, len(headers)
+    size = len(message) + PREFIX_BYTES
+    block_size = len(headers)
     return b"".join(
         (
-            HEAD.pack(listed >> 8, listed & 0xFF, HEADERS, END_HEADERS, stream_id),
+            HEAD.pack(block_size >> 8, block_size & 0xFF, HEADERS, END_HEADERS, stream_id),
             headers,
             _REQUEST_DATA.pack(size >> 8, size & 0xFF, DATA, END_STREAM, stream_id, 0, size - PREFIX_BYTES),
             message,
@@ -148,8 +164,14 @@ def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int
     """Encode a response's trailers, preceded by its headers unless `started` is true."""
     if started and not (code or text):
         return _ANSWER_END.pack(_END_HEAD, stream_id, _ENDED_WELL)
-    status = _STATUS_200 if http_status == 200 else hpack.plain(b":status", str(http_status).encode())
-    block = b"" if started else _NO_TABLE + status + _CONTENT_TYPE
+
+    if started:
+        block = b""
+    elif http_status == 200:
+        block = _STARTED
+    else:
+        block = _NO_TABLE + hpack.plain(b":status", str(http_status).encode()) + _CONTENT_TYPE
+
     block += hpack.plain(b"grpc-status", str(code).encode())
     if text:
         # The message may contain long names from the request, so truncate it to fit in one frame.

@@ -29,6 +29,12 @@ _CACHED_BLOCKS = 100
 _CACHED_BYTES = 4 << 10
 _INTEGER_BITS_MAX = 28
 
+# The first byte of a field says how it is encoded (RFC 7541 section 6). Its remaining bits begin an integer.
+_INDEXED = 0x80  # 1xxxxxxx: an entry of a table
+_ADD_TO_TABLE = 0x40  # 01xxxxxx: a literal that is added to the dynamic table
+_RESIZE = 0x20  # 001xxxxx: a new size for the dynamic table
+_RESIZE_MASK = 0xE0
+
 # The static table, RFC 7541 appendix A. Entries without a value have no "=".
 _STATIC_TEXT = """\
 :authority|:method=GET|:method=POST|:path=/|:path=/index.html|:scheme=http|:scheme=https|:status=200|:status=204
@@ -57,16 +63,22 @@ class BadHeaders(Exception):
 
 def _huffman_codes() -> dict[int, int]:
     """Map each code to its byte. Codes are prefixed with a 1 bit to preserve leading zeros."""
-    found, code, before = {}, 0, 0
+    codes = {}
+    code = 0
+    previous_bits = 0
+
+    # In a canonical code, the symbols get consecutive numbers in the order of their lengths.
     for bits, byte in sorted((int(digit, 36), byte) for byte, digit in enumerate(_CODE_LENGTHS)):
-        code <<= bits - before
-        found[1 << bits | code] = byte
-        code, before = code + 1, bits
-    return found
+        code <<= bits - previous_bits
+        codes[1 << bits | code] = byte
+        code += 1
+        previous_bits = bits
+    return codes
 
 
 _CODES = _huffman_codes()
 _END_OF_STRING = 256
+_NO_BITS = 1  # an empty partial code consists of its prefix
 
 
 @cache
@@ -75,16 +87,18 @@ def _step(incomplete: int, byte: int) -> tuple[int, bytes]:
 
     There are at most 65,536 different steps, so the cache is bounded.
     """
-    found = bytearray()
+    decoded = bytearray()
     for shift in range(7, -1, -1):
-        incomplete = incomplete << 1 | byte >> shift & 1
+        bit = byte >> shift & 1
+        incomplete = incomplete << 1 | bit
+
         symbol = _CODES.get(incomplete)
         if symbol == _END_OF_STRING:
             raise BadHeaders("a Huffman string contains the end-of-string symbol")
         if symbol is not None:
-            found.append(symbol)
-            incomplete = 1
-    return incomplete, bytes(found)
+            decoded.append(symbol)
+            incomplete = _NO_BITS
+    return incomplete, bytes(decoded)
 
 
 def unpack(packed: bytes) -> bytes:
@@ -93,14 +107,17 @@ def unpack(packed: bytes) -> bytes:
     Raises:
         BadHeaders: If it is invalid.
     """
-    found, incomplete = [], 1
+    parts = []
+    incomplete = _NO_BITS
     for byte in packed:
-        incomplete, ended = _step(incomplete, byte)
-        found.append(ended)
-    # The last byte is padded with the first bits of the end-of-string symbol, which are ones.
-    if incomplete.bit_length() > 8 or incomplete & incomplete + 1:
+        incomplete, decoded = _step(incomplete, byte)
+        parts.append(decoded)
+
+    # The last byte is padded with at most seven bits of the end-of-string symbol, which are ones.
+    all_ones = not incomplete & (incomplete + 1)
+    if incomplete.bit_length() > 8 or not all_ones:
         raise BadHeaders("the padding of a Huffman string is invalid")
-    return b"".join(found)
+    return b"".join(parts)
 
 
 def plain(name: bytes, value: bytes) -> bytes:
@@ -109,9 +126,12 @@ def plain(name: bytes, value: bytes) -> bytes:
 
 
 def _sized(text: bytes) -> bytes:
+    """Encode a string without Huffman coding, preceded by its length."""
     size = len(text)
     if size < 0x7F:
         return bytes((size,)) + text
+
+    # The rest of a longer length follows in groups of seven bits, lowest first. A high bit means that more follow.
     size -= 0x7F
     digits = bytearray((0x7F,))
     while size >= 0x80:
@@ -140,27 +160,34 @@ class Decoder(Generic[T]):
         """
         if block in self._cache:
             return self._cache[block]
+
         try:
             headers, unchanged, size = self._read(block)
         except IndexError:
             raise BadHeaders("a header block is incomplete or refers to a missing table entry") from None
-        made = self._make(headers)
+        result = self._make(headers)
+
+        # A block that changes the table must be decoded again each time, to repeat that change.
         if unchanged and size <= _CACHED_BYTES:
             if len(self._cache) >= _CACHED_BLOCKS:
                 self._cache.clear()
-            self._cache[block] = made
-        return made
+            self._cache[block] = result
+        return result
 
     def _read(self, block: bytes) -> tuple[list[Header], bool, int]:
         """Return the headers, whether the dynamic table is unchanged, and the size of the headers."""
         headers: list[Header] = []
-        unchanged, position, size, room = True, 0, len(block), LIST_BYTES
+        unchanged = True
+        room = LIST_BYTES
+        position = 0
+        size = len(block)
+
         while position < size:
             first = block[position]
-            if first & 0x80:
+            if first & _INDEXED:
                 index, position = _integer(block, position, 0x7F)
                 header = self._entry(index)
-            elif first & 0xE0 == 0x20:
+            elif first & _RESIZE_MASK == _RESIZE:
                 if headers:
                     raise BadHeaders("the dynamic table is resized after the first header")
                 bytes_max, position = _integer(block, position, 0x1F)
@@ -169,24 +196,29 @@ class Decoder(Generic[T]):
                     unchanged = False
                 continue
             else:
-                kept = bool(first & 0x40)
-                index, position = _integer(block, position, 0x3F if kept else 0x0F)
+                # A literal value. Its name is that of a table entry or, with index 0, another literal.
+                add_to_table = bool(first & _ADD_TO_TABLE)
+                index, position = _integer(block, position, 0x3F if add_to_table else 0x0F)
                 if index:
-                    name = self._entry(index)[0]
+                    name, _ = self._entry(index)
                 else:
                     name, position = _string(block, position)
                 value, position = _string(block, position)
                 header = name, value
-                if kept:
+                if add_to_table:
                     self._keep(header)
                     unchanged = False
-            room -= len(header[0]) + len(header[1]) + _ENTRY_BYTES
+
+            name, value = header
+            room -= len(name) + len(value) + _ENTRY_BYTES
             if room < 0:
                 raise BadHeaders(f"the headers of a message are larger than {LIST_BYTES} bytes")
             headers.append(header)
+
         return headers, unchanged, LIST_BYTES - room
 
     def _entry(self, index: int) -> Header:
+        """Return a table entry. Indexes start at 1, and the dynamic table follows the static one."""
         if index > len(_STATIC):
             return self._table[index - len(_STATIC) - 1]
         if not index:
@@ -194,8 +226,10 @@ class Decoder(Generic[T]):
         return _STATIC[index - 1]
 
     def _keep(self, header: Header) -> None:
+        """Add a header to the dynamic table."""
+        name, value = header
         self._table.appendleft(header)
-        self._table_bytes += len(header[0]) + len(header[1]) + _ENTRY_BYTES
+        self._table_bytes += len(name) + len(value) + _ENTRY_BYTES
         self._evict()
 
     def _resize(self, bytes_max: int) -> None:
@@ -213,10 +247,13 @@ class Decoder(Generic[T]):
 
 
 def _integer(block: bytes, position: int, mask: int) -> tuple[int, int]:
+    """Decode an integer that begins in the bits of `mask`. Return it and the position after it."""
     value = block[position] & mask
     position += 1
     if value < mask:
         return value, position
+
+    # The rest follows in groups of seven bits, lowest first. A high bit means that more follow.
     shift = 0
     while True:
         byte = block[position]
@@ -230,10 +267,14 @@ def _integer(block: bytes, position: int, mask: int) -> tuple[int, int]:
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
-    packed = block[position] & 0x80
+    """Decode a string. Return it and the position after it."""
+    is_huffman = block[position] & 0x80
     size, position = _integer(block, position, 0x7F)
     end = position + size
     if end > len(block):
         raise BadHeaders("a string is longer than its header block")
+
     text = block[position:end]
-    return (unpack(text) if packed else text), end
+    if is_huffman:
+        text = unpack(text)
+    return text, end

@@ -53,14 +53,14 @@ METHODS: dict[str, Method] = {}
 
 
 def _method(
-    service: str, name: str, pb: Any, request: str, response: str | None = None, kind: Kind = Kind.UNARY
+    service: str, name: str, pb: Any, request: str, *, response: str | None = None, kind: Kind = Kind.UNARY
 ) -> Method:
     """Add a method to `METHODS`. Its messages are named <request>Request and <response or request>Response."""
     method = Method(
-        f"/{service}/{name}",
-        getattr(pb, f"{request}Request"),
-        getattr(pb, f"{response or request}Response"),
-        kind,
+        path=f"/{service}/{name}",
+        request=getattr(pb, f"{request}Request"),
+        response=getattr(pb, f"{response or request}Response"),
+        kind=kind,
     )
     METHODS[method.path] = method
     return method
@@ -68,7 +68,7 @@ def _method(
 
 _KV = "etcdserverpb.KV"
 KV_RANGE = _method(_KV, "Range", rpc_pb2, "Range")
-KV_RANGE_STREAM = _method(_KV, "RangeStream", rpc_pb2, "Range", "RangeStream", Kind.SERVER_STREAM)
+KV_RANGE_STREAM = _method(_KV, "RangeStream", rpc_pb2, "Range", response="RangeStream", kind=Kind.SERVER_STREAM)
 KV_PUT = _method(_KV, "Put", rpc_pb2, "Put")
 KV_DELETE_RANGE = _method(_KV, "DeleteRange", rpc_pb2, "DeleteRange")
 KV_TXN = _method(_KV, "Txn", rpc_pb2, "Txn")
