@@ -20,6 +20,7 @@ from coord.errors import Unavailable
 
 CLIENT_PORT = 2379
 IMAGE = "quay.io/coreos/etcd:v3.6.14"
+_LOG_TAIL_BYTES = 2000
 
 
 def engine_error() -> str | None:
@@ -60,6 +61,7 @@ class EtcdContainer:
     def __init__(self, image: str = IMAGE, *, ready_seconds: float = 60.0) -> None:
         self._ready_seconds = ready_seconds
         self._container = DockerContainer(image).with_exposed_ports(CLIENT_PORT)
+
         settings = {
             "ETCD_LISTEN_CLIENT_URLS": f"http://0.0.0.0:{CLIENT_PORT}",
             "ETCD_ADVERTISE_CLIENT_URLS": f"http://127.0.0.1:{CLIENT_PORT}",
@@ -86,7 +88,7 @@ class EtcdContainer:
         except Exception as error:  # including those of testcontainers, if the container has exited
             out, err = self._container.get_logs()
             self.stop()
-            log = (out + err)[-2000:].decode("utf-8", "replace")
+            log = (out + err)[-_LOG_TAIL_BYTES:].decode("utf-8", "replace")
             raise Unavailable(
                 f"etcd in the container is not responding ({error}); the end of its log:\n{log}"
             ) from error

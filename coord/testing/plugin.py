@@ -35,6 +35,7 @@ def _coord_restore_endpoints(request: pytest.FixtureRequest) -> Iterator[None]:
     """Restore ``COORD_ENDPOINTS`` last: `monkeypatch` may end after `coord_server`, and bring back its URL."""
     original = os.environ.get("COORD_ENDPOINTS")
     yield
+
     if "coord_server" in request.fixturenames:
         from coord._client.default_client.blocking import publish
 
@@ -88,6 +89,7 @@ def coord_etcd(pytestconfig: pytest.Config) -> Iterator[EtcdContainer]:
 
     if error := engine_error():
         pytest.skip(f"coord_etcd needs a container engine: {error}")
+
     with EtcdContainer(pytestconfig.getini("coord_etcd_image") or IMAGE) as etcd:
         yield etcd
 
@@ -99,6 +101,7 @@ def coord_etcd_client(coord_etcd: EtcdContainer) -> Iterator[Client]:
 
 
 def _default_client(url: str, namespace: str | None = None) -> Iterator[Client]:
+    """Yield a new client, which is the default client until the generator ends."""
     from coord import connect, use_as_default
     from coord._client.default_client.aio import discard_ended_loops
 

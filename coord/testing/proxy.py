@@ -52,10 +52,14 @@ class Proxy:
         self._path = path
         self._target = target
         self.reply_bytes: Counter[int] = Counter()
+
+        # The simulated faults.
         self._link = Link.UP
         self._links: dict[int, Link] = {}  # by process id
         self._rate = 0
         self._changed = asyncio.Event()  # bound to the loop that first waits for it
+
+        # The event loop and its connections.
         self._connections: set[asyncio.Task[Any]] = set()
         self._writers: dict[asyncio.StreamWriter, int] = {}  # with the process ID of their client
         self._ready: Future[None] = Future()
@@ -108,6 +112,8 @@ class Proxy:
             self._links.clear()
         else:
             self._links[pid] = link
+
+        # Wake the tasks that wait for a change. Later ones wait for a new event.
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -115,8 +121,9 @@ class Proxy:
         self._rate = rate
 
     def _break_connections(self, pid: int | None = None) -> None:
-        for writer in [writer for writer, client in self._writers.items() if pid in (None, client)]:
-            writer.transport.abort()
+        for writer, client_pid in list(self._writers.items()):
+            if pid in (None, client_pid):
+                writer.transport.abort()
 
     def _main(self) -> None:
         try:
@@ -126,16 +133,23 @@ class Proxy:
                 self._ready.set_exception(error)
 
     async def _serve(self) -> None:
+        """Accept connections until `stop` is called, then close all of them."""
         self._loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
-        url, sockets = listeners.listen(parse_url(f"{'unix' if os.path.isabs(self._path) else 'http'}://{self._path}"))
+
+        scheme = "unix" if os.path.isabs(self._path) else "http"
+        url, sockets = listeners.listen(parse_url(f"{scheme}://{self._path}"))
         for listening in sockets:
             self._loop.add_reader(listening, self._accept, listening)
         self._ready.set_result(None)
+
         await self._stop.wait()
+
         for listening in sockets:
             self._loop.remove_reader(listening)
         listeners.close(url, sockets)
+
+        # Lift the faults, so that no task stays blocked, and wait until the connections have ended.
         self._rate = 0
         self._set_link(Link.UP, None)  # wakes the tasks that are holding buffered data
         self._break_connections()
@@ -145,21 +159,25 @@ class Proxy:
 
     def _accept(self, listening: socket.socket) -> None:
         with suppress(BlockingIOError, ConnectionError):  # the client has disconnected
-            task = asyncio.create_task(self._connect(listening, listening.accept()[0]))
+            client, _ = listening.accept()
+            task = asyncio.create_task(self._connect(listening, client))
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)
 
     async def _connect(self, listening: socket.socket, client: socket.socket) -> None:
-        client.setblocking(False)
+        """Connect a client to the server, and forward both directions until either side closes."""
+        client.settimeout(0)  # non-blocking
         try:
             await local_sockets.admit(listening, client)
         except OSError:
             client.close()
             return
+
         if client.family != local_sockets.FAMILY:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         pid = peer_pid(client)
         reader, writer = await asyncio.open_connection(sock=client)
+
         try:
             server_reader, server_writer = await local_sockets.open_connection(self._target)
         except OSError:  # the server is not running
@@ -169,6 +187,7 @@ class Proxy:
             writer.transport.abort()
             server_writer.transport.abort()
             return
+
         self._writers |= {writer: pid, server_writer: pid}
         try:
             await asyncio.gather(
@@ -181,16 +200,19 @@ class Proxy:
     async def _forward(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pid: int, *, replies: bool
     ) -> None:
+        """Copy one direction of a connection, subject to the faults. `replies` is True for the server's bytes."""
         try:
             while data := await reader.read(self._rate // _SLICES or _CHUNK):
                 while (link := self._links.get(pid, self._link)) is Link.DOWN:
                     await self._changed.wait()
                 if self._rate:
                     await asyncio.sleep(len(data) / self._rate)
-                if not replies or link is not Link.NO_REPLIES:
-                    writer.write(data)
-                    await writer.drain()
-                    self.reply_bytes[pid] += len(data) if replies else 0
+                if replies and link is Link.NO_REPLIES:
+                    continue
+
+                writer.write(data)
+                await writer.drain()
+                self.reply_bytes[pid] += len(data) if replies else 0
         except OSError:
             pass  # one side has closed the connection; the other side is closed below
         finally:

@@ -46,13 +46,18 @@ class FaultyServer:
 
     def __init__(self, *, user: str | None = None, password: str = "", **settings: Any) -> None:
         self._directory = Path(temporary_directory("coord-test-"))
-        # The socket of the server, which stays the same after a restart. Clients connect to the proxy.
+        self._credentials: tuple[str | None, str | None] = (None, None)
+        self._authentication: _Authentication | None = None
+        if user is not None:
+            self._credentials = (user, password)
+            self._authentication = _Authentication(user, password)
+        self._replies = _Replies()
+
+        # The socket of the server stays the same after a restart. Clients connect to the proxy.
         server_url = f"unix://{self._directory}/behind"
         urls = {"listen_client_urls": (server_url,), "advertise_client_urls": (self.url,)}
-        self._credentials = (user, password) if user is not None else (None, None)
-        self._authentication = None if user is None else _Authentication(user, password)
-        self._replies = _Replies()
         self._server = EmbeddedServer(self._directory / "data", customize_table=self._customize, **{**urls, **settings})
+
         self._proxy: Proxy | None = None
         self._direct: Client | None = None
 
@@ -173,12 +178,14 @@ class FaultyServer:
         Raises:
             LocalServerError: If the server is not running.
         """
-        thaw, frozen = threading.Event(), threading.Event()
+        frozen = threading.Event()
+        thaw = threading.Event()
 
         def suspend() -> None:
             frozen.set()
             thaw.wait()
 
+        # A callback that blocks the server's event loop stops its requests and its timers.
         self._server.loop.call_soon_threadsafe(suspend)
         frozen.wait()
         try:
@@ -260,9 +267,13 @@ class _Replies:
         self._lose_next = True
 
     def _respond(self, handler: Callable[..., Any], ctx: Context, request: Any) -> Any:
+        """Call the handler of a write, and replace its response with an error if one is to be lost."""
         response = handler(ctx, request)
-        if not self._lose_next or (isinstance(request, rpc_pb2.TxnRequest) and readonly_ranges(request) is not None):
+        if not self._lose_next:
             return response
+        if isinstance(request, rpc_pb2.TxnRequest) and readonly_ranges(request) is not None:
+            return response  # it only reads
+
         self._lose_next = False
         return response.map(_connection_lost)
 
