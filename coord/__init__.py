@@ -12,6 +12,8 @@ with coord.connect("http://127.0.0.1:2379") as client:
 
 If no endpoint is configured, a local server is used; see `coord.Client`. `coord.aio` provides the same API for asyncio.
 The most common types and exceptions are exported here; see `coord.types` and `coord.errors` for the rest.
+
+To read the source, start with the maps in recipes/__init__.py, coord/_client/__init__.py and coord/server/__init__.py.
 """
 
 from __future__ import annotations

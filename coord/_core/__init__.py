@@ -1,1 +1,50 @@
-"""The foundation for recipes: the backend interface, value types, durations and validation."""
+"""The foundation that the client, the backend and the recipes share. Nothing here sends a request.
+
+Read ops.py and model.py first: they define the requests and the results that all other packages pass around. Then read
+coroutines.py, which explains how one algorithm serves both threads and asyncio.
+
+::
+
+    Requests and results
+      ops             reads, writes, conditions and transactions, as values
+      model           their results, and the other value types
+      keys            the encoding of keys, and the ranges of prefixes and namespaces
+      txn_builder     collects a transaction step by step
+      watch_spec      the options of a watch
+      process_key     the key that names the process behind a lease
+
+    The application's arguments and functions
+      durations       durations and timeouts
+      validation      checks of numbers
+      callables       checks and calls the application's functions
+      subtasks        calls one in a task of its own, so that it cannot swallow a cancellation
+      misuse          turns a forgotten ``await``, or the wrong kind of ``with``, into an error
+
+    Threads and tasks
+      coroutines      runs a backend coroutine from blocking code or from asyncio
+      waiting         mailboxes, listeners, locks, and calls in another thread
+      notices         wakes threads and event loops in batches, in order of urgency
+      atomic          a flag that only the first caller gets to set
+      weak            iterates safely over a weak dictionary
+      gil             refuses free-threaded Python
+
+    Time and failures
+      clock           the clock that measures leases
+      backoff         the delays between retries
+      error_groups    the errors that retry loops catch
+      shortage        recognizes a lack of threads or file descriptors
+      unexpected      passes a background thread's exception to the callers that wait for it
+
+    The life of the process
+      fork            resets what a forked child inherits
+      signals         exits gracefully on SIGTERM
+      shutdown        the exit handler, and the order of its stages
+
+    Logs, warnings and metrics
+      logs            a logger that never raises
+      log_queue       logging for threads that must not block
+      ownership_log   the messages about losses, elections and recoveries
+      warn            warnings that point to the application's line
+      events          the events of `coord.events`, and their delivery
+      version         the version of coord
+"""
