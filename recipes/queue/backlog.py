@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from coord._core.keys import prefix_end
@@ -23,39 +24,62 @@ async def unattended_for(keys: QueueKeys, threshold: float, retrier: Retrier) ->
     """Return how long the oldest ready job has waited, if that exceeds `threshold` and there is no consumer."""
     if await _has_consumer(keys, retrier):
         return None
-    first = await _first_jobs(keys, retrier)
-    entries = [entry for item in first if (entry := parse_stored(keys, item))]
-    contents = await read_contents(keys, entries, retrier)
-    # A due job stays among the delayed ones until a consumer moves it.
-    ready_at = [due / 1000 for item in first if (due := keys.parse_due(item.key))]
-    delayed = {entry.job for item in first if item.key.startswith(keys.delayed) and (entry := parse_stored(keys, item))}
-    ready_at += [
-        max(content.put_at, entry.due / 1000)
-        for entry in entries
-        if entry.job not in delayed and (content := contents.get(entry.job)) and content.put_at
-    ]
-    if not ready_at or (waited := time.time() - min(ready_at)) <= threshold:
+
+    first_jobs = await _first_jobs(keys, retrier)
+    ready_times = await _ready_times(keys, first_jobs, retrier)
+    if not ready_times:
         return None
+    waited = time.time() - min(ready_times)
+    if waited <= threshold:
+        return None
+
+    # Look again, because a consumer may have been between two jobs.
     await retrier.backend.sleep(until=retrier.backend.now() + RECHECK_SECONDS)
-    unchanged = set(first) <= set(await _first_jobs(keys, retrier))
-    return waited if unchanged and not await _has_consumer(keys, retrier) else None
+    unchanged = set(first_jobs) <= set(await _first_jobs(keys, retrier))
+    if not unchanged or await _has_consumer(keys, retrier):
+        return None
+    return waited
+
+
+async def _ready_times(keys: QueueKeys, items: Sequence[KeyValue], retrier: Retrier) -> list[float]:
+    """Return the Unix times from which the jobs with these keys could be taken, as far as they are known."""
+    entries = [entry for item in items if (entry := parse_stored(keys, item))]
+    contents = await read_contents(keys, entries, retrier)
+
+    # A due job stays among the delayed ones until a consumer moves it.
+    times = [due / 1000 for item in items if (due := keys.parse_due(item.key))]
+    delayed_items = [item for item in items if item.key.startswith(keys.delayed)]
+    delayed_ids = {entry.job for item in delayed_items if (entry := parse_stored(keys, item))}
+
+    # Any other job has waited since it was enqueued, or since its initial delay ended.
+    for entry in entries:
+        content = contents.get(entry.job)
+        if entry.job not in delayed_ids and content and content.put_at:
+            times.append(max(content.put_at, entry.due / 1000))
+    return times
 
 
 async def _has_consumer(keys: QueueKeys, retrier: Retrier) -> bool:
-    prefixes = (keys.consumer_queue + b"/", keys.claims + b"/")
-    found = await retrier.txn(Txn(then=tuple(Get(*all_of(prefix), count_only=True) for prefix in prefixes)))
-    return bool(found.range(0).count or found.range(1).count)
+    """Return whether any consumer is waiting for a job or working on one."""
+    count_idle = Get(*all_of(keys.consumer_queue + b"/"), count_only=True)
+    count_claims = Get(*all_of(keys.claims + b"/"), count_only=True)
+    result = await retrier.txn(Txn(then=(count_idle, count_claims)))
+    return bool(result.range(0).count or result.range(1).count)
 
 
 async def _first_jobs(keys: QueueKeys, retrier: Retrier) -> list[KeyValue]:
     """Return the next delayed job, one whose consumer has died, and the first ready job of each priority."""
-    found: list[KeyValue] = []
+    items: list[KeyValue] = []
     for prefix in (keys.delayed, keys.taken_jobs):
-        found += (await retrier.read(Get(*all_of(prefix), limit=1))).items
+        items += (await retrier.read(Get(*all_of(prefix), limit=1))).items
+
     start, end = all_of(keys.ready)
     for _ in range(_MAX_PRIORITIES):
-        if (item := (await retrier.read(Get(start, end, limit=1))).first) is None:
+        item = (await retrier.read(Get(start, end, limit=1))).first
+        if item is None:
             break
-        found.append(item)
-        start = prefix_end(item.key[: len(keys.ready) + len("00/")])
-    return found
+        items.append(item)
+
+        priority_prefix = item.key[: len(keys.ready) + len("00/")]
+        start = prefix_end(priority_prefix)
+    return items

@@ -31,8 +31,10 @@ class Backoff:
 
     def __init__(self, option: Duration | DelayFunction | wait_base | None = None) -> None:
         self._option: float | DelayFunction | None = None
-        if option is not None:
-            self._option = _delay_function(option) if callable(option) else seconds(option, "backoff")
+        if callable(option):
+            self._option = _delay_function(option)
+        elif option is not None:
+            self._option = seconds(option, "backoff")
 
     def delay(self, attempts: int, error: BaseException | None) -> float:
         """Return the seconds to wait after the given number of attempts. `error` is None if nothing was raised."""
@@ -48,7 +50,9 @@ class Backoff:
     def jittered_delay(self, attempts: int) -> float:
         """Like `delay`, but with jitter whatever the option, for jobs that failed together."""
         delay = self.delay(attempts, None)
-        return delay if self._option is None else jittered(delay)
+        if self._option is None:  # the default delay already has jitter
+            return delay
+        return jittered(delay)
 
 
 def default_delay(attempts: int) -> float:
@@ -57,6 +61,7 @@ def default_delay(attempts: int) -> float:
 
 
 def _delay_function(option: DelayFunction | wait_base) -> DelayFunction:
+    """Return the option as a function of the number of attempts and the error."""
     from tenacity.wait import wait_base  # deferred: tenacity imports Tornado if that is installed
 
     if isinstance(option, wait_base):
@@ -66,12 +71,14 @@ def _delay_function(option: DelayFunction | wait_base) -> DelayFunction:
 
 
 def _ask_strategy(strategy: wait_base, attempts: int, error: BaseException | None) -> float:
+    """Call one of tenacity's wait strategies with the state that tenacity would have after such an attempt."""
     from tenacity import RetryCallState, Retrying
 
-    state = RetryCallState(Retrying(), None, (), {})
+    state = RetryCallState(Retrying(), fn=None, args=(), kwargs={})
     state.attempt_number = attempts
     if error is None:
         state.set_result(None)
     else:
         state.set_exception((type(error), error, error.__traceback__))
+
     return strategy(state)

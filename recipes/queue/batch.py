@@ -34,20 +34,32 @@ class Batcher:
             if len(batch) == 1:
                 results.append(await send(batch[0]))
                 continue
+
             try:
                 response = await send(self._combine(batch))
             except RequestTooLarge:
                 self.limit = len(batch) // 2
                 continue
+
+            # A nested result has no revision of its own. The result of the shared write, if any, comes last.
             nested = cast("Sequence[TxnResult]", response.results[: len(batch)])
-            results += [TxnResult(response.header, each.succeeded, each.results) for each in nested]
+            results += [TxnResult(response.header, result.succeeded, result.results) for result in nested]
         return results
 
     def _combine(self, batch: Sequence[Txn]) -> Txn:
-        if not any(self._shared in (each.then[-1:], each.otherwise[-1:]) for each in batch):
+        """Nest the transactions in one. The shared write, if any of them has it, moves to the end."""
+        has_shared_write = any(self._shared in (txn.then[-1:], txn.otherwise[-1:]) for txn in batch)
+        if not has_shared_write:
             return Txn(then=tuple(batch))
-        nested = tuple(Txn(each.compares, self._own(each.then), self._own(each.otherwise)) for each in batch)
+
+        nested = tuple(
+            Txn(compares=txn.compares, then=self._unshared(txn.then), otherwise=self._unshared(txn.otherwise))
+            for txn in batch
+        )
         return Txn(then=nested + self._shared)
 
-    def _own(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
-        return ops[:-1] if ops[-1:] == self._shared else ops
+    def _unshared(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
+        """Return the operations without the shared write."""
+        if ops[-1:] == self._shared:
+            return ops[:-1]
+        return ops

@@ -29,7 +29,9 @@ class _Replacements:
     if not TYPE_CHECKING:  # otherwise type checkers would accept every misspelled attribute
 
         def __getattr__(self, name: str) -> Any:
-            advice = _REPLACEMENTS[name].format(**self._syntax) if name in _REPLACEMENTS else None
+            advice = None
+            if name in _REPLACEMENTS:
+                advice = _REPLACEMENTS[name].format(**self._syntax)
             raise missing_attribute(f"{type(self).__name__!r} object", name, advice)
 
 

@@ -57,7 +57,9 @@ class FailureReport(NamedTuple):
     def log(self) -> None:
         """Log an error if the job is dead, and a warning otherwise."""
         details = (self.job, self.queue, self.attempt, self.reason)
-        extra = failure_fields("dead" if self.is_last else "failed", self.queue, self.job, self.attempt, self.error)
+        event = "dead" if self.is_last else "failed"
+        extra = failure_fields(event, self.queue, self.job, attempt=self.attempt, error=self.error)
+
         if self.is_last:
             logger.error("job %r in queue %r is dead after attempt %d: %s", *details, exc_info=self.error, extra=extra)
         else:
@@ -73,23 +75,43 @@ def failure_fields(event: str, queue: str, job: str, attempt: int, error: BaseEx
 
 def new_failure(attempt: int, cause: BaseException | str) -> JobFailure:
     """Return the record of an attempt that has just failed in this process, with an exception or for a reason."""
-    error, trace = _describe(cause) if isinstance(cause, BaseException) else (str(cause), "")
-    at = round(time.time(), 3)
-    return JobFailure(attempt, at, socket.gethostname(), os.getpid(), error[:MAX_ERROR_LENGTH], trace)
+    if isinstance(cause, BaseException):
+        error, trace = _describe(cause)
+    else:
+        error = str(cause)
+        trace = ""
+
+    return JobFailure(
+        attempt=attempt,
+        at=round(time.time(), 3),
+        host=socket.gethostname(),
+        pid=os.getpid(),
+        error=error[:MAX_ERROR_LENGTH],
+        traceback=trace,
+    )
 
 
 def _describe(error: BaseException) -> tuple[str, str]:
+    """Return the type and message of an exception, and the end of its traceback."""
     try:
         report = traceback.TracebackException.from_exception(error)  # unlike str(error), it survives a broken __str__
         trace = "".join(line[:MAX_ERROR_LENGTH].rstrip("\n") + "\n" for line in report.format())
     except Exception:  # noqa: BLE001 - but not always a broken __getattr__, or a SyntaxError whose text is bytes
         return type(error).__name__, ""
-    return f"{type(error).__name__}: {report}".removesuffix(": "), trace[-MAX_TRACEBACK_LENGTH:]
+
+    summary = f"{type(error).__name__}: {report}".removesuffix(": ")  # the message may be empty
+    return summary, trace[-MAX_TRACEBACK_LENGTH:]
 
 
 @none_if_invalid
 def parse_failure(value: bytes) -> JobFailure:
     """Parse a stored failure; return None if it is invalid."""
     fields = json.loads(value)
-    who = (str(fields["host"]), int(fields["pid"]))
-    return JobFailure(int(fields["attempt"]), float(fields["at"]), *who, str(fields["error"]), str(fields["traceback"]))
+    return JobFailure(
+        attempt=int(fields["attempt"]),
+        at=float(fields["at"]),
+        host=str(fields["host"]),
+        pid=int(fields["pid"]),
+        error=str(fields["error"]),
+        traceback=str(fields["traceback"]),
+    )

@@ -39,4 +39,4 @@ class QueueGate:
         if self.count is not None:
             check_int(self.count, "count", minimum=1)
         if self.task is not None:
-            quoted("task", self.task)
+            quoted("task", self.task)  # raises if the name is invalid

@@ -28,22 +28,33 @@ class QueueDecoder(Decoder):
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
         """See `Decoder.decode`."""
         dead: list[HistoryEvent] = []
-        for item in (change.item for change in changes if change.kind is EventKind.PUT):
-            queue, rest = split_key(item.key)
-            if rest.startswith(_FAILURES) and (failure := parse_failure(item.value)):
-                yield _failed(revision, queue, as_text(rest.split(b"/")[1]), failure)
+        for change in changes:
+            if change.kind is not EventKind.PUT:
+                continue
+
+            queue, rest = split_key(change.item.key)
+            if rest.startswith(_FAILURES) and (failure := parse_failure(change.item.value)):
+                job = as_text(rest.split(b"/")[1])  # failures/<id>/<n>
+                yield _failed(revision, queue, job, failure)
             elif rest.startswith(_DEAD):
                 job = as_text(rest.removeprefix(_DEAD))
                 message = f"job {job} of {queue} became a dead letter"
                 dead.append(new_event(revision, "queue", queue, "dead", message, subject=job))
-        yield from dead
+
+        yield from dead  # after the failures that caused them
 
 
 def _failed(revision: int, queue: str, job: str, failure: JobFailure) -> HistoryEvent:
+    """Return the event for a failed attempt."""
     worker = ProcessInfo(failure.host, failure.pid) if failure.host else None
-    message = f"attempt {failure.attempt} of job {job} of {queue} failed" + (f" on {worker}" if worker else "")
+
+    message = f"attempt {failure.attempt} of job {job} of {queue} failed"
+    if worker:
+        message += f" on {worker}"
     if failure.traceback:  # otherwise the error is a free-form reason
-        message += f" with {failure.error.partition(':')[0]}"
+        error_type, _, _ = failure.error.partition(":")
+        message += f" with {error_type}"
+
     return new_event(
         revision, "queue", queue, "failed", message, by=worker, at=failure.at, subject=job, detail=failure.error
     )

@@ -16,8 +16,11 @@ def encode_item(item: object) -> tuple[bytes, str]:
     Raises:
         UsageError: If the item is not a str, bytes or JSON-serializable, or contains a key that is not a str.
     """
-    if isinstance(item, (str, bytes, bytearray, memoryview)):
-        return to_bytes(item), "text" if isinstance(item, str) else "bytes"
+    if isinstance(item, str):
+        return to_bytes(item), "text"
+    if isinstance(item, (bytes, bytearray, memoryview)):
+        return to_bytes(item), "bytes"
+
     try:
         encoded = encode_json(item)
         _check_keys(item)
@@ -28,14 +31,15 @@ def encode_item(item: object) -> tuple[bytes, str]:
 
 
 def _check_keys(value: object) -> None:
+    """Raise `TypeError` if a dict at any depth has a key that is not a str. JSON would silently convert it."""
     if isinstance(value, dict):
-        for key, each in value.items():
+        for key, child in value.items():
             if not isinstance(key, str):
                 raise TypeError(f"the key {key!r} must be a str, got {type(key).__name__}")
-            _check_keys(each)
+            _check_keys(child)
     elif isinstance(value, (list, tuple)):
-        for each in value:
-            _check_keys(each)
+        for child in value:
+            _check_keys(child)
 
 
 class ItemModel:
@@ -66,6 +70,8 @@ class ItemModel:
             decoded = self._adapter.validate_json(encoded, by_name=True)
         except ValueError as error:
             raise UsageError(self._misfit(error)) from None
+
+        # Instances of a class without its own `__eq__` always differ, so they cannot be checked.
         kind: Any = type(value)
         if decoded != value and kind.__eq__ is not object.__eq__:
             text = f"this {self._name} would arrive changed; check for secrets, excluded fields, subclasses"
@@ -87,7 +93,14 @@ class ItemModel:
         """Describe a validation error without the rejected values, which would end up in logs."""
         from pydantic import ValidationError
 
-        problems = [str(error)]
+        problems: list[str] = []
         if isinstance(error, ValidationError):
-            problems = [f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()]
-        return f"the item is not a valid {self._name}: " + "; ".join(each.removeprefix(": ") for each in problems)
+            for detail in error.errors():
+                path = ".".join(map(str, detail["loc"]))
+                problems.append(f"{path}: {detail['msg']}")
+        else:
+            problems.append(str(error))
+
+        # A problem with the item as a whole has an empty path.
+        summary = "; ".join(problem.removeprefix(": ") for problem in problems)
+        return f"the item is not a valid {self._name}: {summary}"

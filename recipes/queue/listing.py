@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from coord._core.model import KeyValue, TxnResult
+from coord._core.model import KeyValue
 from coord.ops import Get, Txn
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import READ_BATCH, Retrier, read_keys
@@ -74,15 +74,26 @@ class JobPage:
 async def list_page(keys: QueueKeys, prefix: bytes, limit: int, after: str | None, retrier: Retrier) -> JobPage:
     """Return up to `limit` ready, delayed or dead jobs whose keys follow the cursor `after`."""
     start, end = all_of(prefix)
-    found = await retrier.read(Get(start if after is None else prefix + after.encode() + b"\0", end, limit=limit))
-    items = _in_queue_order(keys, found.items) if prefix == keys.ready else found.items
-    cursor = found.items[-1].key.removeprefix(prefix).decode(errors="replace") if found.more else None
-    return JobPage(tuple(await _describe(keys, items, {}, retrier)), cursor)
+    if after is not None:
+        start = prefix + after.encode() + b"\0"
+    result = await retrier.read(Get(start, end, limit=limit))
+
+    items = result.items
+    if prefix == keys.ready:  # these keys are only roughly in queue order
+        items = _in_queue_order(keys, items)
+
+    cursor = None
+    if result.more:
+        cursor = result.items[-1].key.removeprefix(prefix).decode(errors="replace")
+
+    jobs = await _describe(keys, items, leases={}, retrier=retrier)
+    return JobPage(tuple(jobs), cursor)
 
 
 async def list_dead(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
     """Return the dead jobs in queue order."""
-    return await _describe(keys, await read_dead_keys(keys, lambda: retrier), {}, retrier)
+    items = await read_dead_keys(keys, lambda: retrier)
+    return await _describe(keys, items, leases={}, retrier=retrier)
 
 
 async def read_dead_keys(keys: QueueKeys, retrier_for_page: Callable[[], Retrier]) -> list[KeyValue]:
@@ -90,57 +101,80 @@ async def read_dead_keys(keys: QueueKeys, retrier_for_page: Callable[[], Retrier
     start, end = all_of(keys.dead)
     items: list[KeyValue] = []
     while True:
-        found = await retrier_for_page().read(Get(start, end, limit=SEARCH_BATCH))
-        items += found.items
-        if not found.more:
+        page = await retrier_for_page().read(Get(start, end, limit=SEARCH_BATCH))
+        items += page.items
+        if not page.more:
             return _in_queue_order(keys, items)
         start = items[-1].key + b"\0"
 
 
 async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
     """Return the jobs that have a live consumer, in the order in which they were taken."""
-    found = await retrier.txn(Txn(then=(Get(*all_of(keys.claims + b"/")), Get(*all_of(keys.taken_jobs)))))
-    items = sorted(found.range(1).items, key=lambda item: item.create_revision)
-    return [job for job in await _describe(keys, items, _leases(found), retrier) if job.state is JobState.TAKEN]
+    read_claims = Get(*all_of(keys.claims + b"/"))
+    read_taken = Get(*all_of(keys.taken_jobs))
+    result = await retrier.txn(Txn(then=(read_claims, read_taken)))
+    claims = result.range(0).items
+    taken = sorted(result.range(1).items, key=lambda item: item.create_revision)
+
+    jobs = await _describe(keys, taken, _leases(claims), retrier)
+    return [job for job in jobs if job.state is JobState.TAKEN]
 
 
 async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | None:
     """Return the job with this ID, or None if there is none."""
     item, leases, _ = await locate_job(keys, job, retrier)
-    return next(iter(await _describe(keys, [item] if item else [], leases, retrier)), None)
+    if item is None:
+        return None
+
+    jobs = await _describe(keys, [item], leases, retrier)
+    return jobs[0] if jobs else None
 
 
 async def locate_job(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int], int]:
     """Return the key that holds a job's state, if any, the consumers' leases by job ID, and the revision of both."""
-    direct = (Get(keys.job_key(job), count_only=True), Get(keys.taken_key(job)), Get(keys.dead + job.encode()))
-    found = await retrier.txn(Txn(then=(Get(*all_of(keys.claims + b"/")), *direct)))
-    if not found.range(1).count:
-        return None, {}, found.header.revision
-    item = found.range(2).first or found.range(3).first
-    for prefix in (keys.delayed, keys.ready):
-        item = item or await _search(keys, prefix, job, found.header.revision, retrier)
-    return item, _leases(found), found.header.revision
+    read_claims = Get(*all_of(keys.claims + b"/"))
+    count_content = Get(keys.job_key(job), count_only=True)
+    read_taken = Get(keys.taken_key(job))
+    read_dead = Get(keys.dead + job.encode())
+    result = await retrier.txn(Txn(then=(read_claims, count_content, read_taken, read_dead)))
+    claims, content, taken, dead = map(result.range, range(4))
+    revision = result.header.revision
+    if not content.count:
+        return None, {}, revision
+
+    # The keys of delayed and ready jobs do not begin with the ID, so they cannot be read directly.
+    item = taken.first or dead.first
+    if item is None:
+        item = await _search(keys, keys.delayed, job, revision=revision, retrier=retrier)
+    if item is None:
+        item = await _search(keys, keys.ready, job, revision=revision, retrier=retrier)
+    return item, _leases(claims.items), revision
 
 
 async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retrier: Retrier) -> KeyValue | None:
     """Scan a range that is not sorted by job ID. An index would cost every put and take another write."""
     start, end = all_of(prefix)
     while True:
-        found = await retrier.read(Get(start, end, limit=SEARCH_BATCH, revision=revision))
-        for item in found.items:
-            if item.key.endswith(job.encode()) and (entry := parse_stored(keys, item)) and entry.job == job:
+        page = await retrier.read(Get(start, end, limit=SEARCH_BATCH, revision=revision))
+        for item in page.items:
+            if not item.key.endswith(job.encode()):  # cheaper than parsing
+                continue
+            entry = parse_stored(keys, item)
+            if entry and entry.job == job:
                 return item
-        if not found.more:
+
+        if not page.more:
             return None
-        start = found.items[-1].key + b"\0"
+        start = page.items[-1].key + b"\0"
 
 
-def _leases(found: TxnResult) -> dict[bytes, int]:
-    """Return the consumers' leases by job ID, from a transaction whose first result is the claims."""
-    return {claim.value: claim.lease for claim in found.range(0).items}
+def _leases(claims: Sequence[KeyValue]) -> dict[bytes, int]:
+    """Return the consumers' leases by job ID."""
+    return {claim.value: claim.lease for claim in claims}
 
 
 def _in_queue_order(keys: QueueKeys, items: Sequence[KeyValue]) -> list[KeyValue]:
+    """Sort the keys of jobs by delivery order. Foreign keys are left out."""
     order = {item.key: entry.sort_key for item in items if (entry := parse_stored(keys, item))}
     return sorted((item for item in items if item.key in order), key=lambda item: order[item.key])
 
@@ -152,6 +186,7 @@ async def _describe(
     stored = [(item.key, entry) for item in items if (entry := parse_stored(keys, item))]
     contents = await read_contents(keys, [entry for _, entry in stored], retrier)
     failures = await _read_failures(keys, [entry.job for _, entry in stored if entry.failures], retrier)
+
     return [
         JobInfo(
             id=entry.job,
@@ -179,16 +214,20 @@ def _state(keys: QueueKeys, key: bytes, *, claimed: bool) -> JobState:
 
 async def read_contents(keys: QueueKeys, entries: Sequence[QueueEntry], retrier: Retrier) -> dict[str, Content]:
     """Return the contents of those jobs that still exist, by ID."""
-    found = await read_keys(retrier.txn, [keys.job_key(entry.job) for entry in entries])
-    return {key.removeprefix(keys.jobs).decode(): parse_content(item.value) for key, item in found.items()}
+    items = await read_keys(retrier.txn, [keys.job_key(entry.job) for entry in entries])
+    return {key.removeprefix(keys.jobs).decode(): parse_content(item.value) for key, item in items.items()}
 
 
 async def _read_failures(keys: QueueKeys, jobs: Sequence[str], retrier: Retrier) -> dict[str, tuple[JobFailure, ...]]:
+    """Return the stored failures of each job, oldest first."""
     failures = {}
     for start in range(0, len(jobs), READ_BATCH):
         batch = jobs[start : start + READ_BATCH]
-        found = await retrier.txn(Txn(then=tuple(Get(*all_of(keys.failures_of(job))) for job in batch)))
+        reads = tuple(Get(*all_of(keys.failures_of(job))) for job in batch)
+        result = await retrier.txn(Txn(then=reads))
+
         for position, job in enumerate(batch):
-            items = sorted(found.range(position).items, key=lambda item: item.mod_revision)
-            failures[job] = tuple(filter(None, (parse_failure(item.value) for item in items)))
+            # A new failure overwrites the oldest one, so the keys are not in chronological order.
+            items = sorted(result.range(position).items, key=lambda item: item.mod_revision)
+            failures[job] = tuple(failure for item in items if (failure := parse_failure(item.value)))
     return failures

@@ -16,7 +16,6 @@ from coord.recipes.queue.failure import KEPT_FAILURES, JobFailure
 DEFAULT_PRIORITY: Final = 100
 
 _SLOT: Final = re.compile("([0-9a-f]{2})/([0-9a-f]{16})-(.+)", re.DOTALL)
-_NUMBERS: Final = ("due", "tries", "interruptions", "failures", "losses")
 
 
 class QueueKeys:
@@ -90,39 +89,53 @@ class QueueKeys:
 
     def free_unique(self, entry: QueueEntry) -> tuple[Op, ...]:
         """Return the operations that free a job's unique key, unless it has none or another job holds it."""
-        return (_delete_name(self.unique_key(entry), entry),) if entry.unique else ()
+        if not entry.unique:
+            return ()
+        return (_delete_name(self.unique_key(entry), entry),)
 
     def put_ready(self, entry: QueueEntry) -> Put:
         """Return the operation that makes a job ready. The value is empty for a new job."""
         fields = entry.fields
-        return Put(self.ready_key(entry), encode_json(fields) if any(fields.values()) else b"")
+        value = encode_json(fields) if any(fields.values()) else b""
+        return Put(self.ready_key(entry), value)
 
     def put_failure(self, entry: QueueEntry, failure: JobFailure) -> Put:
         """Return the operation that stores the failure that `entry` has just counted, in place of the oldest one."""
-        return Put(self.failures_of(entry.job) + b"%d" % (entry.failures % KEPT_FAILURES), failure._encode())
+        number = entry.failures % KEPT_FAILURES
+        return Put(self.failures_of(entry.job) + b"%d" % number, failure._encode())
 
     def put_delayed(self, entry: QueueEntry, due: float) -> Put:
         """Return the operation that delays a job until the Unix time `due`."""
-        return Put(self.delayed + b"%016x-%s" % (milliseconds(due), entry.job.encode()), entry.encode())
+        key = self.delayed + b"%016x-%s" % (milliseconds(due), entry.job.encode())
+        return Put(key, entry.encode())
 
     def delete_job(self, entry: QueueEntry, content: Content) -> tuple[Op, ...]:
         """Return the operations that delete a job's content and failures, and the names that still refer to it."""
         ops: tuple[Op, ...] = (Delete(self.job_key(entry.job)), *self.free_unique(entry))
         if entry.failures:
             ops += (Delete(*all_of(self.failures_of(entry.job))),)
-        if (task := content.metadata.get("named")) and isinstance(task, str):
+
+        task = content.metadata.get("named")
+        if task and isinstance(task, str):
             ops += (_delete_name(self.task_key(task), entry),)
         return ops
 
     @none_if_invalid
     def parse_due(self, key: bytes) -> int | None:
         """Return the due time in a delayed job's key, in Unix milliseconds; None for any other key."""
+        if not key.startswith(self.delayed):
+            return None
+
         due, dash, _ = key.removeprefix(self.delayed).partition(b"-")
-        return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
+        if not dash or len(due) != 16:  # `put_delayed` writes 16 hexadecimal digits
+            return None
+        return int(due, 16)
 
 
 def _delete_name(key: bytes, entry: QueueEntry) -> Txn:
-    return Txn((Compare(key, Attribute.VALUE, Relation.EQUAL, entry.job.encode()),), (Delete(key),))
+    """Return the transaction that deletes a unique key or a task name, unless it now refers to another job."""
+    refers_to_job = Compare(key, Attribute.VALUE, Relation.EQUAL, entry.job.encode())
+    return Txn(compares=(refers_to_job,), then=(Delete(key),))
 
 
 class QueueEntry(NamedTuple):
@@ -181,21 +194,37 @@ class QueueEntry(NamedTuple):
 
 def _parse(slot: str, fields: dict[str, Any], order: int = 0) -> QueueEntry | None:
     """Parse a job's slot and its stored fields. `order` is the default for the field of that name."""
-    if (match := _SLOT.fullmatch(slot)) is None:
+    match = _SLOT.fullmatch(slot)
+    if match is None:
         return None
-    priority, revision, job = match.groups()
-    position = (job, int(priority, 16), int(revision, 16), int(fields.get("order") or order))
-    if not fields:  # a new job
-        return QueueEntry(*position)
-    due, attempts, interruptions, failures, losses = (int(fields.get(name, 0)) for name in _NUMBERS)
-    return QueueEntry(*position, due, attempts, interruptions, failures, losses, str(fields.get("unique", "")))
+
+    priority_hex, revision_hex, job = match.groups()
+    priority = int(priority_hex, 16)
+    slot_revision = int(revision_hex, 16)
+    order = int(fields.get("order") or order)
+    if not fields:  # a new job; positional, because this runs for every job
+        return QueueEntry(job, priority, slot_revision, order)
+
+    return QueueEntry(
+        job=job,
+        priority=priority,
+        slot_revision=slot_revision,
+        order=order,
+        due=int(fields.get("due", 0)),
+        attempts=int(fields.get("tries", 0)),
+        interruptions=int(fields.get("interruptions", 0)),
+        failures=int(fields.get("failures", 0)),
+        losses=int(fields.get("losses", 0)),
+        unique=str(fields.get("unique", "")),
+    )
 
 
 @none_if_invalid
 def parse_ready(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
     """Parse a key in ``ready/``; return None if it is not a job."""
     fields = json.loads(item.value) if item.value else {}
-    return _parse(item.key.removeprefix(keys.ready).decode("ascii"), fields, item.create_revision)
+    slot = item.key.removeprefix(keys.ready).decode("ascii")
+    return _parse(slot, fields, order=item.create_revision)
 
 
 @none_if_invalid
@@ -203,15 +232,21 @@ def parse_entry(value: bytes) -> tuple[QueueEntry, dict[str, Any]] | None:
     """Parse the value of a taken, delayed or dead job into its entry and all fields; return None if it is invalid."""
     fields = json.loads(value)
     entry = _parse(fields["slot"], fields)
-    return None if entry is None else (entry, fields)
+    if entry is None:
+        return None
+    return entry, fields
 
 
 def parse_stored(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
     """Parse the key of a job in any state; return None if it is not a job."""
     if item.key.startswith(keys.ready):
         return parse_ready(keys, item)
+
     parsed = parse_entry(item.value)
-    return None if parsed is None else parsed[0]
+    if parsed is None:
+        return None
+    entry, _ = parsed
+    return entry
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +265,11 @@ class Content:
     def item(self) -> Any:
         """The decoded item."""
         kind = self.metadata.get("type")
-        return self.value.decode() if kind == "text" else json.loads(self.value) if kind == "json" else self.value
+        if kind == "text":
+            return self.value.decode()
+        if kind == "json":
+            return json.loads(self.value)
+        return self.value
 
     @property
     def put_at(self) -> float:
@@ -250,4 +289,7 @@ def parse_content(stored: bytes) -> Content:
         metadata = json.loads(head)
     except PARSE_ERRORS:
         metadata = None
-    return Content(value, metadata) if newline and isinstance(metadata, dict) else Content(stored, {})
+
+    if newline and isinstance(metadata, dict):
+        return Content(value, metadata)
+    return Content(stored, metadata={})

@@ -25,10 +25,13 @@ def revive_all(client: RecipeClient, name: str) -> Iterator[tuple[str, bool]]:
     def retrier() -> Retrier:
         return Retrier(client._backend, client_deadline(client, DEFAULT))
 
-    keys, recorded = QueueKeys(name), False
+    keys = QueueKeys(name)
     items = run_blocking(read_dead_keys(keys, retrier))
+
+    recorded = False
     for start in range(0, len(items), MAX_BATCH):
-        results = run_blocking(revive_batch(keys, items[start : start + MAX_BATCH], retrier()))
+        batch = items[start : start + MAX_BATCH]
+        results = run_blocking(revive_batch(keys, batch, retrier()))
         if not recorded and any(results.values()):  # not at the end, because the caller may be interrupted
             run_blocking(record_action(client._backend, "queue", name, "retry-all"))
             recorded = True

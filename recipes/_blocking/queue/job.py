@@ -56,5 +56,6 @@ class Job(JobBase[ItemT], Guard):
         def send() -> None:
             run_blocking(self._nack(delay, reason, timeout, retry=retry))
 
+        # Set before the coroutine runs, so that a forgotten `await` does not end in an acknowledgement.
         self._claim.rejected = True
         return send()

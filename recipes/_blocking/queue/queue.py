@@ -33,7 +33,7 @@ from coord.recipes.queue.items import ItemModel, encode_item
 from coord.recipes.queue.job import ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
 from coord.recipes.queue.producer import NewJob, Producer, batches
-from coord.recipes.queue.queue import MAX_PAGE_SIZE, _new_job, _unique
+from coord.recipes.queue.queue import MAX_PAGE_SIZE, _check_gate, _new_job, _unique
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
 from coord.recipes.queue.taking.consumer import Consumer
 from coord.recipes.queue.taking.head import QueueHead
@@ -105,25 +105,31 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         self._ttl = ttl_seconds(ttl)
         maxsize = max(0, check_int(maxsize, "maxsize"))
         self.maxsize: Final = maxsize
-        self._visibility = None if visibility_timeout is None else seconds(visibility_timeout, "visibility_timeout")
+
+        self._visibility: float | None = None
+        if visibility_timeout is not None:
+            self._visibility = seconds(visibility_timeout, "visibility_timeout")
         if self._visibility == 0:
             raise UsageError("visibility_timeout must be greater than 0, or None for no limit")
+
         if max_attempts is not None:
             check_int(max_attempts, "max_attempts", minimum=1)
-        if gate is not None and not isinstance(gate, QueueGate):
-            raise UsageError(f"gate must be a QueueGate, got {type(gate).__name__}")
-        if gate is not None and gate.task is None and 0 < maxsize < (gate.count or 0):
-            raise UsageError(f"the gate would never open: it waits for {gate.count} jobs, but maxsize is {maxsize}")
+        if gate is not None:
+            _check_gate(gate, maxsize)
         if on_lost is not None:
             check_callback(on_lost, ["job"])
         self._on_lost = on_lost
         self._model = None if model is None else ItemModel(model)
         window = seconds(dedup_window, "dedup_window")
+
+        # The factories use local variables, because a reference to `self` would form a cycle.
         self._keys = keys = QueueKeys(name)
         self._head = head = QueueHead(keys, gate)
         self._requeuer = requeuer = Requeuer(head, max_attempts, Backoff(backoff), time.time)
         self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
-        self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
+        self._producer = PerBackend(
+            client, lambda backend: Producer(backend, keys, time.time, maxsize=maxsize, dedup_window=window)
+        )
 
     def put(
         self,
@@ -156,12 +162,17 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             OutcomeUnknown: If the response was lost. The job may have been enqueued.
             UsageError: If an argument is invalid.
         """
-        job = _new_job(self._contents([item], key=dedup_key, named=task), priority, delay)._replace(
-            dedup_key=None if dedup_key is None else quoted("dedup_key", dedup_key),
-            task_key=None if task is None else self._keys.task_key(task),
-            unique="" if unique_key is None else _unique(unique_key),
-        )
-        return (self._put(job, self._put_limit(timeout)))[0]
+        contents = self._contents([item], key=dedup_key, named=task)
+        job = _new_job(contents, priority, delay)
+        if dedup_key is not None:
+            job = job._replace(dedup_key=quoted("dedup_key", dedup_key))
+        if task is not None:
+            job = job._replace(task_key=self._keys.task_key(task))
+        if unique_key is not None:
+            job = job._replace(unique=_unique(unique_key))
+
+        [job_id] = self._put(job, self._put_limit(timeout))
+        return job_id
 
     def put_many(
         self,
@@ -188,16 +199,20 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         if isinstance(items, (str, bytes, Mapping)):
             raise UsageError(f"items must be an iterable of items, got {type(items).__name__}; use put() for one item")
         job = _new_job(self._contents(items), priority, delay)
-        limit, ids = self._put_limit(timeout), list[str]()
-        for batch in batches(job.contents, 1 if self.maxsize else self._head.batch_size):
-            if timeout is DEFAULT or timeout == 0:
+        limit = self._put_limit(timeout)
+        batch_size = 1 if self.maxsize else self._head.batch_size
+
+        ids: list[str] = []
+        for batch in batches(job.contents, batch_size):
+            if timeout is DEFAULT or timeout == 0:  # there is no deadline for the whole call
                 limit = self._put_limit(timeout)
             try:
                 ids += self._put(job._replace(contents=batch), limit)
             except CoordError as error:
                 in_doubt = 0 if error.outcome_known else len(batch)
                 text = f"{len(ids)} of {len(job.contents)} items were enqueued in queue {self.name!r}"
-                text += f", and {in_doubt} more may have been" * bool(in_doubt)
+                if in_doubt:
+                    text += f", and {in_doubt} more may have been"
                 raise PutIncomplete(f"{text}: {error}", name=self.name, enqueued=ids, in_doubt=in_doubt) from error
         return ids
 
@@ -220,6 +235,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         check_function(handler, ["job"])
         check_int(concurrency, "concurrency", minimum=1)
         grace = seconds(grace, "grace")
+
         return Worker(self._client, self.name, self._taker, self._decode, handler, concurrency, grace)
 
     def join(self, timeout: Duration | None = None) -> Literal[True]:
@@ -229,7 +245,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             WaitTimeout: If unfinished jobs remain after `timeout` seconds.
             CallTimeout: If the server is unreachable.
         """
-        run_blocking(wait_on(self, timeout, partial(wait_for_depth, self._keys, lambda depth: depth.total)))
+        wait_until_done = partial(wait_for_depth, self._keys, lambda depth: depth.total)
+        run_blocking(wait_on(self, timeout, wait_until_done))
         return True
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
@@ -258,7 +275,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        return (run_blocking(read_depth(self._keys, self._retrier(timeout))))[0]
+        depth, _ = run_blocking(read_depth(self._keys, self._retrier(timeout)))
+        return depth
 
     def pause(self, *, auto_resume: bool = False, timeout: Timeout = DEFAULT) -> None:
         """Stop delivering jobs to all consumers. Producers and jobs in progress are not affected.
@@ -270,7 +288,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the server is unreachable. The queue may have been paused.
         """
-        run_blocking(self._retrier(timeout).overwrite(self._keys.gate, CLOSED if auto_resume else PAUSED))
+        state = CLOSED if auto_resume else PAUSED
+        run_blocking(self._retrier(timeout).overwrite(self._keys.gate, state))
         self._record("pause")
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -288,7 +307,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        page = run_blocking(Pager(self._client._backend, self._head).peek(self._retrier(timeout)))
+        pager = Pager(self._client._backend, self._head)
+        page = run_blocking(pager.peek(self._retrier(timeout)))
         return not (page.gate_open or page.gate_can_open)
 
     def job(self, job_id: str, *, timeout: Timeout = DEFAULT) -> JobInfo | None:
@@ -338,9 +358,16 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout: If the timeout expires. Some jobs may have been deleted.
         """
-        prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
-        if count := run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout))):
-            self._record("purge-dead" if dead else "purge")
+        if dead:
+            prefixes = [self._keys.dead]
+            action = "purge-dead"
+        else:
+            prefixes = [self._keys.delayed, self._keys.ready]
+            action = "purge"
+
+        count = run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
+        if count:
+            self._record(action)
         return count
 
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[JobInfo]:
@@ -370,7 +397,8 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if revived := run_blocking(revive_job(self._keys, job_id, self._retrier(timeout))):
+        revived = run_blocking(revive_job(self._keys, job_id, self._retrier(timeout)))
+        if revived:
             self._record("retry", job_id)
         return revived
 
@@ -383,26 +411,35 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if discarded := run_blocking(discard_job(self._keys, job_id, self._retrier(timeout))):
+        discarded = run_blocking(discard_job(self._keys, job_id, self._retrier(timeout)))
+        if discarded:
             self._record("discard", job_id)
         return discarded
 
     def _record(self, action: str, job_id: str = "") -> None:
+        """Add an operator's action to the queue's history."""
         run_blocking(record_action(self._client._backend, "queue", self.name, action, job_id))
 
     def _page(self, prefix: bytes, limit: int, after: str | None, timeout: Timeout) -> JobPage:
         check_int(limit, "limit", minimum=1, maximum=MAX_PAGE_SIZE)
-        return run_blocking(list_page(self._keys, prefix, limit, after, self._retrier(timeout)))
+        return run_blocking(list_page(self._keys, prefix, limit=limit, after=after, retrier=self._retrier(timeout)))
 
     def _contents(self, items: Iterable[object], **names: str | None) -> list[Content]:
-        metadata = json.loads(describe_caller(self._client)) | {name: each for name, each in names.items() if each}
+        """Encode items. Their metadata describes the caller, and includes those `names` that are set."""
+        metadata = json.loads(describe_caller(self._client))
+        metadata |= {field: name for field, name in names.items() if name}
+
         encode = encode_item if self._model is None else self._model.encode
         return [Content(value, metadata | {"type": kind}) for value, kind in map(encode, items)]
 
     def _put_limit(self, timeout: Timeout) -> WaitLimit:
-        if not self.maxsize:
-            return WaitLimit(client_deadline(self._client, DEFAULT if timeout == 0 else timeout))
-        return wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+        """Return how long a put may take."""
+        if self.maxsize:
+            return wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+
+        if timeout == 0:  # an unbounded queue never waits for space, but the request still needs time
+            timeout = DEFAULT
+        return WaitLimit(client_deadline(self._client, timeout))
 
     def _put(self, job: NewJob, limit: WaitLimit) -> list[str]:
         put = self._producer().put(job, AcquireOptions(self._ttl, *limit))
@@ -411,12 +448,15 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         return run_blocking(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
     def _take(self, timeout: Duration | None) -> Job[ItemT]:
+        """Take the next job whose item fits the model. For any other job, the attempt fails."""
         backend = self._client._backend
         limit = wait_limit(backend, timeout_seconds(timeout, None))  # rejects a negative timeout
+
         while True:
             take = self._consumer().take(AcquireOptions(self._ttl, *limit), self._make_job)
             [job] = run_blocking(limit.run(backend, take, self._error(QueueEmpty, "has no job available")))
-            job.extend()
+            job.extend()  # starts the visibility timeout
+
             try:
                 self._decode(job)
             except Exception as error:  # noqa: BLE001 - the model's validators may raise anything
@@ -427,9 +467,13 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
     def _taker(self, backend: Backend) -> tuple[Take, Pager]:
         """Return the `take` and the pager of a worker, whose backend stops before the worker's jobs are settled."""
         pager = Pager(backend, self._head, worker=True)
-        consumer = Consumer(backend, self._head, self._requeuer, backend.lasting(), pager)
-        take = partial(consumer.take, AcquireOptions(self._ttl, None), self._make_job)
-        return (lambda most: retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)), pager
+        consumer = Consumer(backend, self._head, self._requeuer, lasting=backend.lasting(), pager=pager)
+        take = partial(consumer.take, AcquireOptions(self._ttl, deadline=None), self._make_job)
+
+        def take_through_outages(most: int) -> Any:  # a backend coroutine, also in the blocking class
+            return retry_forever(backend, repr(self), partial(take, most), ttl=self._ttl)
+
+        return take_through_outages, pager
 
     def _make_job(self, claim: Claim) -> Job[ItemT]:
         return Job(claim, self._visibility, self._on_lost)

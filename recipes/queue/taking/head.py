@@ -8,8 +8,9 @@ A consumer reads a page of the lowest slots. Every job beyond the page has a hig
 order is greater than the revision in that last slot. Jobs on the page whose order does not exceed that revision are
 thus known to come first. The cost does not depend on the length of the queue.
 
-One transaction claims one of these jobs. It fails if that job is gone, or if an earlier job has appeared since the page
-was read, either because it was requeued or because it has a higher priority. A page therefore serves many takes.
+One transaction, `QueueHead.take_txn`, claims one of these jobs. It fails if that job is gone, or if an earlier job has
+appeared since the page was read, either because it was requeued or because it has a higher priority. A page therefore
+serves many takes.
 """
 
 from __future__ import annotations
@@ -81,7 +82,9 @@ class HeadPage(NamedTuple):
     @property
     def may_have_job(self) -> bool:
         """Whether a job may be available without waiting for a delayed one."""
-        return bool(self.first_jobs or self.more) if self.gate_open else self.gate_can_open
+        if not self.gate_open:
+            return self.gate_can_open
+        return bool(self.first_jobs or self.more)
 
 
 class QueueHead:
@@ -104,7 +107,12 @@ class QueueHead:
         self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
         self._host = socket.gethostname()
-        gate_keys = (keys.gate, keys.task_key(gate.task)) if gate and gate.task else (keys.gate,)
+
+        gate_keys = [keys.gate]
+        if gate and gate.task:
+            gate_keys.append(keys.task_key(gate.task))
+
+        # What a page reads besides the ready jobs. `parse_page` relies on this order.
         self._read_state = (
             Get(*all_of(keys.taken_jobs), count_only=True),
             Get(*all_of(keys.claims + b"/"), count_only=True),
@@ -136,25 +144,37 @@ class QueueHead:
 
     def snapshot(self, result: TxnResult) -> Snapshot:
         """Extract the reads from the response to a transaction that ends with `read_ops`."""
-        return Snapshot(result.header.revision, [result.range(at) for at in range(-1 - len(self._read_state), 0)])
+        read_count = 1 + len(self._read_state)
+        ranges = [result.range(position) for position in range(-read_count, 0)]
+        return Snapshot(result.header.revision, ranges)
 
     def parse_page(self, snapshot: Snapshot) -> HeadPage:
         """Return the page that a snapshot describes."""
-        ready, taken, claims, delayed, returned, gate, *task = snapshot.ranges
-        state = gate.first.value if gate.first else CLOSED if self._gate else OPEN
-        count = self._gate.count if self._gate else None
-        condition_met = (count is not None and ready.count >= count) or any(each.items for each in task)
+        ready, taken, claims, delayed, returned, gate, *task_reads = snapshot.ranges
+
+        # Without its key, the gate is closed if the queue has a condition, and open otherwise.
+        if gate.first:
+            gate_state = gate.first.value
+        elif self._gate:
+            gate_state = CLOSED
+        else:
+            gate_state = OPEN
+
+        required_jobs = self._gate.count if self._gate else None
+        has_enough_jobs = required_jobs is not None and ready.count >= required_jobs
+        condition_met = has_enough_jobs or any(read.items for read in task_reads)
+
         return HeadPage(
             revision=snapshot.revision,
             first_jobs=_first_jobs(self.keys, ready),
             more=ready.more,
-            ready_since=min([each.create_revision for each in ready.items], default=0),
+            ready_since=min([item.create_revision for item in ready.items], default=0),
             unclaimed=taken.count - claims.count,
             first_due=self.keys.parse_due(delayed.first.key) if delayed.first else None,
             returned_revision=returned.first.mod_revision if returned.first else 0,
             gate_revision=gate.first.mod_revision if gate.first else 0,
-            gate_open=state == OPEN,
-            gate_can_open=state == CLOSED and condition_met,
+            gate_open=gate_state == OPEN,
+            gate_can_open=gate_state == CLOSED and condition_met,
         )
 
     def gate_unchanged(self, page: HeadPage) -> Compare:
@@ -166,49 +186,69 @@ class QueueHead:
 
         If it fails, it reads the claim and counts the job's key in ``ready/``. It is therefore safe to retry.
         """
-        keys, entry = self.keys, job.taken
+        keys = self.keys
+        entry = job.taken
         ready = keys.ready_key(entry)
-        compares: tuple[Compare, ...] = (
-            Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision),
-            missing(claim),
-            Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision),
-            self.gate_unchanged(page),
-        )
+
+        still_ready = Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision)
+        nothing_requeued = Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision)
+        compares: tuple[Compare, ...] = (still_ready, missing(claim), nothing_requeued, self.gate_unchanged(page))
         if entry.priority:
             # No job with a higher priority has been enqueued since the page was read.
             end = keys.ready + b"%02x/" % entry.priority
             compares += (Compare(keys.ready, Attribute.CREATE, Relation.LESS, page.revision + 1, end),)
-        taken = entry.encode(by=claim.rpartition(b"/")[2].decode(), host=self._host, pid=os.getpid())
+
+        # The taken key names the claim and outlives it, which is how other consumers recognize an orphan.
+        _, _, claim_name = claim.rpartition(b"/")
+        taken = entry.encode(by=claim_name.decode(), host=self._host, pid=os.getpid())
         then = (
             Delete(ready),
             Put(keys.taken_key(entry.job), taken),
             Put(claim, entry.job.encode(), lease),
             Get(keys.job_key(entry.job)),
         )
-        return Txn(compares, then, (Get(claim), Get(ready, count_only=True)))
+
+        otherwise = (Get(claim), Get(ready, count_only=True))
+        return Txn(compares, then, otherwise)  # positional, because this runs for every job
 
     def undo_txn(self, claim: bytes, job: ReadyJob) -> Txn:
         """Return the transaction that reverts `take_txn`, whether that has been applied or is still in flight.
 
         In the second case, writing `returned` makes it fail when it arrives.
         """
-        keys, entry = self.keys, job.entry
+        keys = self.keys
+        entry = job.entry
+
         claimed = Compare(claim, Attribute.VALUE, Relation.EQUAL, entry.job.encode())
         revert = (Delete(claim), Delete(keys.taken_key(entry.job)), keys.put_ready(entry))
-        return Txn((claimed,), (*revert, Put(keys.returned)), (Put(keys.returned),))
+        return Txn(compares=(claimed,), then=(*revert, Put(keys.returned)), otherwise=(Put(keys.returned),))
+
+
+def job_was_gone(result: TxnResult) -> bool:
+    """Return whether `take_txn` failed because its job was no longer ready."""
+    if result.succeeded:
+        return False
+    own_claim = result.range(0)
+    ready_key = result.range(1)
+    return not own_claim.items and not ready_key.count
 
 
 @lru_cache(maxsize=1024)  # the pages that competing consumers read after each conflict mostly overlap
 def _ready_job(keys: QueueKeys, item: KeyValue) -> ReadyJob | None:
     entry = parse_ready(keys, item)
-    return None if entry is None else ReadyJob(entry, item.create_revision)
+    if entry is None:
+        return None
+    return ReadyJob(entry, item.create_revision)
 
 
 def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
     """Return the jobs that precede all jobs beyond the page, in order. See the module docstring."""
     jobs = [job for item in ready.items if (job := _ready_job(keys, item))]
     ordered = sorted(jobs, key=_sort_key)
+
+    # A job beyond the page may precede any job whose order exceeds the revision in the last slot.
     if ready.more and jobs:
         last = jobs[-1].entry
-        del ordered[bisect_left(ordered, (last.priority, last.slot_revision + 1), key=_sort_key) :]
+        first_uncertain = bisect_left(ordered, (last.priority, last.slot_revision + 1), key=_sort_key)
+        del ordered[first_uncertain:]
     return tuple(ordered)

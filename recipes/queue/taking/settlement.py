@@ -1,7 +1,7 @@
 """A consumer's claim on a job, the rule for its outcome, and the transaction that settles it.
 
-The claim is a key on the consumer's lease. Settling compares its create revision, so a consumer that has lost a job
-cannot acknowledge it while another consumer is working on it.
+The claim is a key on the consumer's lease, which `QueueHead.take_txn` in `head.py` creates. Settling compares its
+create revision, so a consumer that has lost a job cannot acknowledge it while another consumer is working on it.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class Claim:
             if not self.rejected:
                 return self.ack()
             error = UsageError("job.nack() failed or was not awaited; in a thread, raise an exception instead")
+
         if is_interruption(error) and self.entry.interruptions < FREE_INTERRUPTIONS:
             return self._interrupt(error)
         return self.nack(error, self.backoff(error))
@@ -75,8 +76,11 @@ class Claim:
         """Return the settlement that records a failure. See `Requeuer.fail_ops`."""
         error = cause if isinstance(cause, BaseException) else None
         failure = new_failure(self.entry.attempts, cause)
-        settlement = self._settlement(self.requeuer.nack_ops(self.entry, failure, delay), kills=delay is None)
-        return settlement._replace(error=error, failure=self.requeuer.report(self.entry, delay, failure.error, error))
+        ops = self.requeuer.nack_ops(self.entry, failure, delay)
+        settlement = self._settlement(ops, kills=delay is None)
+
+        report = self.requeuer.report(self.entry, delay, failure.error, error)
+        return settlement._replace(error=error, failure=report)
 
     def _interrupt(self, error: BaseException) -> Settlement:
         """Return the settlement that requeues the job, and counts an interruption instead of an attempt."""
@@ -84,12 +88,15 @@ class Claim:
         return self._settlement(self.requeuer.return_ops(entry))._replace(error=error)
 
     def _settlement(self, ops: tuple[Op, ...], *, deletes: bool = False, kills: bool = False) -> Settlement:
-        ticket, keys = self.hold.ticket, self.requeuer.keys
-        request = Txn(
-            self.hold.proof,
-            (Delete(ticket.key), Delete(keys.taken_key(self.entry.job)), *ops),
-            (Get((keys.dead if kills else keys.jobs) + self.entry.job.encode(), keys_only=True),),
-        )
+        """Return the settlement that ends the claim and applies `ops`, provided that the claim still exists."""
+        keys = self.requeuer.keys
+        then = (Delete(self.hold.ticket.key), Delete(keys.taken_key(self.entry.job)), *ops)
+
+        # `Settlement.was_applied` needs this read to recognize an earlier request whose response was lost.
+        prefix = keys.dead if kills else keys.jobs
+        otherwise = (Get(prefix + self.entry.job.encode(), keys_only=True),)
+
+        request = Txn(self.hold.proof, then, otherwise)  # positional, because this runs for every job
         return Settlement(self, request, deletes, kills)
 
 
@@ -120,12 +127,18 @@ class Settlement(NamedTuple):
 
     def was_applied(self, result: TxnResult) -> bool:
         """Return whether this request, or an earlier one whose response was lost, has settled the job."""
-        if result.succeeded or self.deletes not in self.claim.unconfirmed:
-            return result.succeeded
-        # The claim is gone after a lost response. A job without a claim is requeued, so a plain nack has succeeded
-        # either way. An ack has succeeded only if the content is gone, and ``retry=False`` only if the job is dead.
-        found = bool(result.range(0).items)
-        return found if self.kills else not (self.deletes and found)
+        if result.succeeded:
+            return True
+        if self.deletes not in self.claim.unconfirmed:  # no such request has lost its response
+            return False
+
+        # The claim is gone after a lost response.
+        key_exists = bool(result.range(0).items)
+        if self.kills:
+            return key_exists  # the job is dead
+        if self.deletes:
+            return not key_exists  # its content is gone
+        return True  # a job without a claim is requeued, so a plain nack has succeeded either way
 
 
 async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bool]:
@@ -134,27 +147,35 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
     Raises:
         CallTimeout, OutcomeUnknown: If the server is unreachable. The call can be retried.
     """
-    first, tickets = batch[0].claim, [each.claim.hold.ticket for each in batch]
-    backend, retrier = first.hold.backend, Retrier(first.hold.backend, deadline, tickets[0].session)
+    first = batch[0].claim
+    tickets = [settlement.claim.hold.ticket for settlement in batch]
+    backend = first.hold.backend
+    retrier = Retrier(backend, deadline, tickets[0].session)
 
     async def send(request: Txn) -> TxnResult:
         try:
-            return (await retrier.resolve(request))[0]
+            result, _ = await retrier.resolve(request)
+            return result
         finally:
             if retrier.in_doubt:
-                for each in batch:
-                    each.claim.unconfirmed.add(each.deletes)
+                for settlement in batch:
+                    settlement.claim.unconfirmed.add(settlement.deletes)
 
+    # Otherwise the keeper could notice that a claim was deleted, and report its job as lost.
     sent = backend.now()
     for ticket in tickets:
         backend.unverify(ticket)
+
     try:
-        results = await first.requeuer.batcher.commit([each.request for each in batch], send)
+        results = await first.requeuer.batcher.commit([settlement.request for settlement in batch], send)
     except LeaseLost:
         return [False] * len(batch)
-    if revisions := [each.header.revision for each in results if each.succeeded]:
+
+    revisions = [result.header.revision for result in results if result.succeeded]
+    if revisions:
         first.on_settled(revisions[-1])
-    settled = [each.was_applied(result) for each, result in zip(batch, results, strict=True)]
+
+    settled = [settlement.was_applied(result) for settlement, result in zip(batch, results, strict=True)]
     for ticket in compress(tickets, settled):
         backend.spent(ticket, sent=sent)
     return settled
