@@ -27,8 +27,11 @@ class CertificateExpiry:
 
     def __init__(self, config: ServerConfig) -> None:
         """Generated certificates are left out, because they are not in `config` yet and nothing verifies them."""
-        client, peer = config.client_security, config.peer_security
         self.times: dict[str, float] = {}
+        self._warned: dict[str, float] = {}  # when the last warning was logged, by flag name
+
+        client = config.client_security
+        peer = config.peer_security
         self._files = {
             "cert-file": client.cert_file,
             "trusted-ca-file": client.trusted_ca_file,
@@ -38,7 +41,10 @@ class CertificateExpiry:
             "peer-trusted-ca-file": peer.trusted_ca_file,
             "peer-crl-file": peer.crl_file,
         }
-        client_files, peer_files = ((each.cert_file, each.key_file, each.trusted_ca_file) for each in (client, peer))
+
+        # The certificate, key and CA file that a connection loads together, by the flag name of each.
+        client_files = (client.cert_file, client.key_file, client.trusted_ca_file)
+        peer_files = (peer.cert_file, peer.key_file, peer.trusted_ca_file)
         self._loaded_with = {
             "cert-file": client_files,
             "trusted-ca-file": client_files,
@@ -46,44 +52,72 @@ class CertificateExpiry:
             "peer-trusted-ca-file": peer_files,
             "peer-client-cert-file": (peer.client_cert_file, peer.client_key_file, peer.trusted_ca_file),
         }
-        self._warned: dict[str, float] = {}
 
     @property
     def peer_certificates(self) -> float:
         """The time at which the first certificate for the peer port expires, or 0 if there is none."""
-        return min((at for flag, at in self.times.items() if flag.startswith("peer-") and "crl" not in flag), default=0)
+        expiries = [expiry for flag, expiry in self.times.items() if flag.startswith("peer-") and "crl" not in flag]
+        return min(expiries, default=0)
 
     def check(self) -> None:
         """Read the files again, and log a warning once a day for each one that needs renewing."""
         now = time.time()
         for flag, path in self._files.items():
-            # While the files are unusable, as with a wrong key, connections use the previous ones and report that.
-            with contextlib.suppress(OSError, CertificateFileError):
-                if path and flag in self._loaded_with:
-                    PemFiles(*self._loaded_with[flag], lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).latest()
-                if path and (expiry := _read_expiry(flag, path)) is not None:
-                    self.times[flag] = expiry
+            if path:
+                self._update_time(flag, path)
+
         for flag, expiry in self.times.items():
-            is_list = "crl" in flag
-            if expiry - now < (0 if is_list else _WARNING_SECONDS) and now - self._warned.get(flag, 0) > _DAY_SECONDS:
-                self._warned[flag] = now
-                what = "a revocation list" if is_list else "a certificate"
-                _log.warning(
-                    f"{what} {'expires soon' if expiry > now else 'has expired'}; renew it",
-                    flag=f"--{flag}",
-                    path=self._files[flag],
-                    expiry=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(expiry)),
-                )
+            self._warn_if_due(flag, expiry, now)
+
+    def _update_time(self, flag: str, path: str) -> None:
+        """Read a file's expiry time, unless connections cannot use the file.
+
+        While the files are unusable, as with a wrong key, connections use the previous ones and report that.
+        """
+        with contextlib.suppress(OSError, CertificateFileError):
+            if flag in self._loaded_with:
+                trial = PemFiles(*self._loaded_with[flag], lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+                trial.latest()
+
+            expiry = _read_expiry(flag, path)
+            if expiry is not None:
+                self.times[flag] = expiry
+
+    def _warn_if_due(self, flag: str, expiry: float, now: float) -> None:
+        """Warn about a certificate that expires soon, or a revocation list that has expired."""
+        if "crl" in flag:
+            what = "a revocation list"
+            notice_seconds = 0.0
+        else:
+            what = "a certificate"
+            notice_seconds = _WARNING_SECONDS
+
+        warned_recently = now - self._warned.get(flag, 0) <= _DAY_SECONDS
+        if expiry - now >= notice_seconds or warned_recently:
+            return
+
+        self._warned[flag] = now
+        state = "expires soon" if expiry > now else "has expired"
+        _log.warning(
+            f"{what} {state}; renew it",
+            flag=f"--{flag}",
+            path=self._files[flag],
+            expiry=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(expiry)),
+        )
 
 
 def _read_expiry(flag: str, path: str) -> float | None:
+    """Return the Unix time at which a file expires; None for a revocation list without a date."""
     if "crl" in flag:
         date = read_revocation_list(path).next_update_utc
         return None if date is None else float(date.timestamp())
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(path)
     # The public API lists only CAs, and the `cryptography` package is optional.
     first: dict[str, Any] = ssl._ssl._test_decode_cert(path)  # type: ignore[attr-defined]  # private
-    times = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in (first, *context.get_ca_certs())]
+    certificates = (first, *context.get_ca_certs())
+    times = [ssl.cert_time_to_seconds(str(certificate["notAfter"])) for certificate in certificates]
+
     # A chain is valid until its first certificate expires, and a bundle of CAs until its last one does.
     return max(times) if flag.endswith("ca-file") else min(times)

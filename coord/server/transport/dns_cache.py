@@ -27,7 +27,7 @@ class Lookups:
         self._look_up = look_up
         self._running: dict[str, Future[None]] = {}
         # Separate from the loop's executor, where a slow name server would delay disk I/O.
-        self._threads = ThreadPoolExecutor(16, "coord-resolve")
+        self._threads = ThreadPoolExecutor(max_workers=16, thread_name_prefix="coord-resolve")
 
     def refresh(self, question: str) -> Future[None]:
         """Start a lookup, unless one is running."""
@@ -38,7 +38,8 @@ class Lookups:
     async def get(self, question: str) -> list[str]:
         """Return the current answer, or the previous one if the lookup is slow. Empty if there is none."""
         lookup = asyncio.wrap_future(self.refresh(question))
-        await asyncio.wait((lookup,), timeout=PATIENCE_SECONDS if self.known.get(question) else None)
+        timeout = PATIENCE_SECONDS if self.known.get(question) else None
+        await asyncio.wait((lookup,), timeout=timeout)
         return self.known.get(question, [])
 
     def _update(self, question: str) -> None:
@@ -56,7 +57,8 @@ def _is_temporary(error: Exception) -> bool:
 
 
 def _addresses_of(host: str) -> list[str]:
-    return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return [str(socket_address[0]) for *_, socket_address in records]
 
 
 def _names_of(address: str) -> list[str]:
@@ -92,11 +94,14 @@ async def has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> 
     async def has_reverse_record() -> bool:
         return any(map(is_covered, await REVERSE.get(str(address))))
 
-    cached = {host: found for host, found in FORWARD.known.copy().items() if is_covered(host)}
-    for host, found in cached.items():
-        if address in map(parse_ip, found):
+    # An earlier answer avoids waiting for the name server. The copy is needed because threads add answers.
+    cached = {host: answer for host, answer in FORWARD.known.copy().items() if is_covered(host)}
+    for host, answer in cached.items():
+        if address in map(parse_ip, answer):
             FORWARD.refresh(host)  # so that an address is not accepted forever after the name has moved
             return True
+
+    # Otherwise run all lookups concurrently, and accept the first match.
     checks = [asyncio.create_task(resolves_to_address(host)) for host in {*exact, *cached}]
     checks.append(asyncio.create_task(has_reverse_record()))
     try:

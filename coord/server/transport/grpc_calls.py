@@ -60,8 +60,11 @@ class GrpcConnection(Connection):
         self._holding = holding
 
     def _read_preface(self) -> bool:
-        if not (self._holding() and self._input.startswith(PREFACE)):
+        """Leave a gRPC client's preface unanswered while the server is holding connections."""
+        is_held = self._holding() and self._input.startswith(PREFACE)
+        if not is_held:
             return super()._read_preface()
+
         if len(self._input) > _HELD_BYTES:
             self.transport.abort()
         return False
@@ -85,11 +88,14 @@ class GrpcConnection(Connection):
 
 def per_connection(call: object, create: Callable[[], T]) -> T:
     """Return `create()`, cached per connection. Without HTTP/2, each call gets its own object."""
-    shared = call._connection.shared if isinstance(call, _Call) else {}
+    if not isinstance(call, _Call):
+        return create()
+
+    shared = call._connection.shared
     if create not in shared:
         shared[create] = create()
-    found: T = shared[create]
-    return found
+    instance: T = shared[create]
+    return instance
 
 
 def caller_pid(call: object) -> int:
@@ -164,21 +170,24 @@ class _Call(Stream):
     def time_remaining(self) -> float | None:
         """Return the seconds until the client's deadline, or None if there is none."""
         timeout = self._headers.timeout
-        return None if timeout is None else max(0.0, self._started + timeout - perf_counter())
+        if timeout is None:
+            return None
+        return max(0.0, self._started + timeout - perf_counter())
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
         """Return the names in the client certificate; empty without TLS."""
         return certificate_names(self._connection.transport)
 
-    def _message_size(self, data: bytes | bytearray, at: int = 0) -> int:
-        """Return the size of the message that starts at `at`, including its prefix.
+    def _message_size(self, data: bytes | bytearray, position: int = 0) -> int:
+        """Return the size of the message at `position`, including its prefix; just the prefix's if that is incomplete.
 
         Raises:
             Refused: The message is too large, or compressed.
         """
-        if len(data) < at + PREFIX_BYTES:
+        if len(data) < position + PREFIX_BYTES:
             return PREFIX_BYTES
-        compressed, size = PREFIX.unpack_from(data, at)
+
+        compressed, size = PREFIX.unpack_from(data, position)
         if compressed:
             raise Refused(Status(statuses.INTERNAL, "grpc: compressed flag set with identity or empty encoding"))
         if size > self._method.receive_bytes_max:
@@ -192,12 +201,16 @@ class _Call(Stream):
         self._connection.count_buffered(len(data))
 
     def _update_window(self) -> None:
+        """Let the client send more, once it has used half of the stream's window."""
         if self._consumed > STREAM_WINDOW // 2 and not self.complete:
             self._connection.writer.send_window_update(self.stream_id, self._consumed)
             self._consumed = 0
 
     def _status_of(self, error: BaseException) -> Status:
-        return error.status if isinstance(error, Refused) else self._method.handler_failed(self._method.route, error)
+        """Return the status with which an error ends the call. Anything but a refusal is reported as a failure."""
+        if isinstance(error, Refused):
+            return error.status
+        return self._method.handler_failed(self._method.route, error)
 
 
 class UnaryCall(_Call):
@@ -209,12 +222,14 @@ class UnaryCall(_Call):
     def data_received(self, data: bytes) -> None:
         """Buffer the request, and handle it when it is complete."""
         try:
+            # Most requests arrive in one frame, and skip the buffer.
             if not self.complete or self._buffer:
                 data = self._collect(data)
             if not self.complete:
                 return
             if self._message_size(data) != len(data):
                 raise Refused(_NOT_ONE_MESSAGE)
+
             response = self._method.handle(self, data[PREFIX_BYTES:])
             if response.__class__ is bytes:
                 self._record(statuses.OK)
@@ -227,7 +242,8 @@ class UnaryCall(_Call):
 
     def cancelled(self) -> None:
         """Handle a cancellation or disconnect by the client."""
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         if pending is not None:
             pending.cancel()
             self._record(statuses.CANCELLED)
@@ -238,33 +254,38 @@ class UnaryCall(_Call):
         self._fail(Refused(status))
 
     def _collect(self, data: bytes) -> bytes:
+        """Buffer a part of the request. Return the whole request if it is complete, and otherwise nothing."""
         self._add_to_buffer(data)
         if len(self._buffer) > self._message_size(self._buffer):
             raise Refused(_NOT_ONE_MESSAGE)
         if not self.complete:
             self._update_window()
             return b""
+
         request = bytes(self._buffer)
         self._buffer.clear()  # the call may take effect from here on, so it must not be rejected
         return request
 
     def _done(self, pending: Any) -> None:
+        """Send the response of a handler that finished later."""
         if self._pending is None:
-            return
+            return  # the call was cancelled
         self._pending = None
+
         try:
             response = pending.result()
             if response.__class__ is list:
                 self._record(statuses.OK)
                 self._connection.writer.respond_parts(self, response)
-            else:
-                raw = response if response.__class__ is bytes else response.SerializeToString()
-                writer = self._connection.writer
-                # Reads wait for a slow client. Batched writes cannot, and their responses may include previous values.
-                if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
-                    raise Refused(_TOO_SLOW)
-                self._record(statuses.OK)
-                writer.respond(self, raw)
+                return
+
+            raw = response if response.__class__ is bytes else response.SerializeToString()
+            writer = self._connection.writer
+            # Reads wait for a slow client. Batched writes cannot, and their responses may include previous values.
+            if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
+                raise Refused(_TOO_SLOW)
+            self._record(statuses.OK)
+            writer.respond(self, raw)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - as above; the client still waits
             self._fail(error)
 
@@ -289,8 +310,11 @@ class _StreamingCall(_Call):
         self._headers_sent = False
         self._needs_request = False
         self._refusal: Status | None = None
-        context, timeout = Context(self), headers.timeout
-        self._timer = None if timeout is None else connection._loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
+
+        context = Context(self)
+        self._timer: asyncio.TimerHandle | None = None
+        if headers.timeout is not None:
+            self._timer = connection._loop.call_later(headers.timeout, context.end, DEADLINE_EXCEEDED)
         self._start(context)
 
     @abstractmethod
@@ -318,7 +342,10 @@ class _StreamingCall(_Call):
 
     def write(self, messages: Sequence[bytes]) -> bool:
         """Send encoded messages. If this returns False, nothing more may be sent until `on_sent` is called."""
-        headers, self._headers_sent = b"" if self._headers_sent else frames.start(self.stream_id), True
+        headers = b""
+        if not self._headers_sent:
+            headers = frames.start(self.stream_id)
+            self._headers_sent = True
         return self._connection.writer.send(self, messages, headers)
 
     def _take_requests(self, limit: int) -> list[Any]:
@@ -327,17 +354,25 @@ class _StreamingCall(_Call):
         Raises:
             Refused: A request cannot be parsed or is too large, or the call was refused.
         """
-        buffer, requests, at = self._buffer, [], 0
-        while at < len(buffer) and limit and (end := at + self._message_size(buffer, at)) <= len(buffer):
-            requests.append(decode(self._method.route, bytes(buffer[at + PREFIX_BYTES : end])))
-            at, limit = end, limit - 1
+        buffer = self._buffer
+        requests = []
+        position = 0
+        while position < len(buffer) and limit:
+            end = position + self._message_size(buffer, position)
+            if end > len(buffer):
+                break
+            requests.append(decode(self._method.route, bytes(buffer[position + PREFIX_BYTES : end])))
+            position = end
+            limit -= 1
+
         if requests:
             self._needs_request = False
-            del buffer[:at]
+            del buffer[:position]
         elif self._refusal is not None:
             raise Refused(self._refusal)
         elif self.complete and (buffer or self._needs_request):
             raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+
         if limit:  # no complete request is left
             self._update_window()
         return requests
@@ -353,6 +388,7 @@ class StreamCall(_StreamingCall):
         self._needs_request = self._method.route.method.kind is Kind.SERVER_STREAM
         self._wakeup: asyncio.Future[None] | None = None
         context.on_end(self._cancel)
+
         self._task: asyncio.Task[None] | None = asyncio.create_task(self._handle(context))
         self._method.tasks.add(self._task)
         self._task.add_done_callback(self._task_done)
@@ -365,6 +401,7 @@ class StreamCall(_StreamingCall):
         if task.cancelled() and not self._cancelled:
             # The deadline passed before the task started, so `_handle` could not respond.
             end_call(self._connection, self, DEADLINE_EXCEEDED)
+
         self._method.tasks.discard(task)
         self._task = None
         if self._timer is not None:
@@ -385,13 +422,17 @@ class StreamCall(_StreamingCall):
         Raises:
             Refused: The request cannot be parsed, or is too large.
         """
-        while not (requests := self._take_requests(1)) and not self.complete:
+        while True:
+            if requests := self._take_requests(1):
+                return requests[0]
+            if self.complete:
+                return None
+
             self._wakeup = asyncio.get_running_loop().create_future()
             try:
                 await self._wakeup
             finally:
                 self._wakeup = None
-        return requests[0] if requests else None
 
     def has_room(self, messages: int, size: int) -> bool:
         """Return whether `write` would immediately send this many messages with this total size."""
@@ -406,19 +447,28 @@ class StreamCall(_StreamingCall):
         """
         if self._cancelled:
             raise ClientDisconnected
+
         raw = message if message.__class__ is bytes else message.SerializeToString()
         if self._connection.unsent_bytes > _UNSENT_BYTES and len(raw) > _SMALL_BUFFER_BYTES:
             raise Refused(_TOO_SLOW)
-        if not self.write((raw,)):
-            sent = asyncio.get_running_loop().create_future()
-            self.on_sent = lambda: None if sent.done() else sent.set_result(None)
-            self._connection.unsent_bytes += len(raw)
-            try:
-                await sent
-            finally:
-                self._connection.unsent_bytes -= len(raw)
+        if self.write((raw,)):
+            return
+
+        sent = asyncio.get_running_loop().create_future()
+
+        def wake_sender() -> None:
+            if not sent.done():  # the sender may have been cancelled
+                sent.set_result(None)
+
+        self.on_sent = wake_sender
+        self._connection.unsent_bytes += len(raw)
+        try:
+            await sent
+        finally:
+            self._connection.unsent_bytes -= len(raw)
 
     async def _handle(self, context: Context) -> None:
+        """Run the handler, and send its final status unless the client has gone."""
         status = _OK
         try:
             await self._method.table.stream(self._method.route, context, self)
@@ -427,9 +477,11 @@ class StreamCall(_StreamingCall):
         except asyncio.CancelledError as error:
             if self._cancelled:
                 raise
+            # The server ends a stream by cancelling its task, after it has set `context.ended`.
             status = context.ended or self._status_of(error)
         except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
             status = self._status_of(error)
+
         if not self._cancelled:
             end_call(self._connection, self, status, headers_sent=self._headers_sent)
 
@@ -443,8 +495,11 @@ class BatchedCall(_StreamingCall):
         self._context: Context | None = context  # None once the call has ended
         self._requests: list[Any] = []
         context.on_end(self._interrupted)
+
         try:
-            if (waiting := self._method.table.stream_opened(self._method.route, context)) is not None:
+            waiting = self._method.table.stream_opened(self._method.route, context)
+            if waiting is not None:
+                # Treat the authorization as a batch without responses, so that requests wait for it.
                 self._respond(waiting.map(lambda _: []))
         except Exception as error:  # noqa: BLE001 - answered, and reported unless it is Refused
             self._end(self._status_of(error))
@@ -456,6 +511,7 @@ class BatchedCall(_StreamingCall):
             if must_wait or self._context is None or self._message_size(data) != len(data):
                 _StreamingCall.data_received(self, data)
                 return
+
             self._consumed += len(data)
             self._requests.append(decode(self._method.route, data[PREFIX_BYTES:]))
             self._respond(self._method.route.handler(self._context, self._requests))
@@ -463,12 +519,15 @@ class BatchedCall(_StreamingCall):
             self._end(self._status_of(error))
 
     def _wake(self) -> None:
+        """Pass the next batch to the handler, unless the previous one is still being handled or sent."""
         if self._context is None or self._pending is not None or self.unsent:
             return
+
         try:
             if not self._requests and (self._buffer or self._refusal):
                 share = 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams))
                 self._requests = self._take_requests(min(_BATCH_REQUESTS, share))
+
             if self._requests:
                 self._respond(self._method.route.handler(self._context, self._requests))
             elif self.complete:
@@ -477,10 +536,12 @@ class BatchedCall(_StreamingCall):
             self._end(self._status_of(error))
 
     def _respond(self, responses: list[bytes] | Pending[list[bytes]]) -> None:
+        """Send the responses once they are ready, and drop the requests that they answer."""
         if isinstance(responses, Pending):
             self._pending = responses
             responses.on_done(self._done)
             return
+
         del self._requests[: len(responses)]
         if responses and not self.write(responses):
             self.on_sent = self._continue
@@ -490,13 +551,15 @@ class BatchedCall(_StreamingCall):
     def _done(self, responses: Pending[list[bytes]]) -> None:
         self._pending = None
         if self._context is None:
-            return
+            return  # the call has ended
+
         if responses.error is None:
             self._respond(responses.result())
         else:
             self._end(self._status_of(responses.error))
 
     def _continue(self) -> None:
+        """After a batch was sent: schedule the next one, end the call, or wait for more requests."""
         if self._requests or self._buffer or self._refusal:
             self._connection._loop.call_soon(self._wake)
         elif self.complete:
@@ -517,9 +580,13 @@ class BatchedCall(_StreamingCall):
         self._release(statuses.CANCELLED)
 
     def _release(self, code: int) -> None:
-        context, self._context, self.on_sent = self._context, None, None
+        """Count the call as finished, and stop its timer and its pending work. May be called more than once."""
+        context = self._context
+        self._context = None
+        self.on_sent = None
         if context is not None:
             self._method.table.stream_closed(self._method.route, context, code)
+
         if self._timer is not None:
             self._timer.cancel()
         if self._pending is not None:

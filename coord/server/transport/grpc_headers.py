@@ -32,6 +32,7 @@ class RequestHeaders:
         self.metadata: dict[str, str | bytes] = {}
         self.timeout: float | None = None
         self.error: Status | None = None
+
         values = dict(headers)
         content_type = values.get(b"content-type", b"")
         self.http_status = 200
@@ -41,11 +42,13 @@ class RequestHeaders:
         elif values.get(b":method") != b"POST":
             self.http_status = 405
             self._refuse(statuses.INTERNAL, "the method of a gRPC request must be POST")
+
         for name, value in headers:
             if name == b":path":
                 self.path = _text(value)
             elif name not in _TRANSPORT_HEADERS and not name.startswith(b":"):
                 self._add_metadata(name, value)
+
         encoding = values.get(b"grpc-encoding", b"identity")
         if encoding != b"identity":
             text = f'grpc: Decompressor is not installed for grpc-encoding "{_text(encoding)}"'
@@ -54,6 +57,7 @@ class RequestHeaders:
             self._set_timeout(values[b"grpc-timeout"])
 
     def _refuse(self, code: int, text: str) -> None:
+        """Reject the request. The first error wins."""
         if self.error is None:
             self.error = Status(code, text)
 
@@ -62,13 +66,16 @@ class RequestHeaders:
         if not key.endswith("-bin"):
             self.metadata.setdefault(key, _text(value))
             return
+
+        padding = b"=" * (-len(value) % 4)  # gRPC allows base64 without it
         try:
-            self.metadata.setdefault(key, base64.b64decode(value + b"=" * (-len(value) % 4), validate=True))
+            self.metadata.setdefault(key, base64.b64decode(value + padding, validate=True))
         except binascii.Error:
             self._refuse(statuses.INTERNAL, f"malformed binary metadata {_text(value)!r} in header {key!r}")
 
     def _set_timeout(self, value: bytes) -> None:
-        digits, unit = value[:-1], _TIMEOUT_UNITS.get(value[-1:])
+        digits = value[:-1]
+        unit = _TIMEOUT_UNITS.get(value[-1:])
         if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
             self._refuse(statuses.INTERNAL, f"malformed grpc-timeout: {_text(value)!r}")
         else:

@@ -49,6 +49,8 @@ _FIRST_BYTES_TIMEOUT_S = 60.0
 _ADMISSIONS_MAX = 64
 """On Windows any user can connect to a local socket's port, and the loop fails with more than 512 sockets."""
 
+_CallClass = type[UnaryCall | BatchedCall | StreamCall]
+
 
 class GrpcServer:
     """A gRPC server for one handler table. Must be created, started and stopped on the same event loop.
@@ -84,17 +86,23 @@ class GrpcServer:
         self._http = http
         self.holding = False
         self._table = table
-        handler_failed = partial(report_failure, table, on_error)
         self._verify_addresses = verify_addresses
         self._rejection = f"rejected connection on {callers} endpoint"  # matches etcd's message
+
         self._handlers: set[asyncio.Task[None]] = set()
-        self._methods = {
-            route.method.path: (
-                UnaryCall if route.method.kind is Kind.UNARY else BatchedCall if route.batched else StreamCall,
-                ServedMethod(table, route, table.unary(route), receive_bytes_max, handler_failed, self._handlers),
+        self._methods: dict[str, tuple[_CallClass, ServedMethod]] = {}
+        handler_failed = partial(report_failure, table, on_error)
+        for route in table:
+            method = ServedMethod(
+                table=table,
+                route=route,
+                handle=table.unary(route),
+                receive_bytes_max=receive_bytes_max,
+                handler_failed=handler_failed,
+                tasks=self._handlers,
             )
-            for route in table
-        }
+            self._methods[route.method.path] = (_call_class(route), method)
+
         self._listening: list[_Listener] = []
         self._accepting: set[asyncio.Task[None]] = set()
         self._connecting: set[asyncio.Task[None]] = set()
@@ -121,10 +129,13 @@ class GrpcServer:
         """
         if url.secure:
             assert certificates is not None  # never fall back to plaintext
-            certificates.server_context()
+            certificates.server_context()  # reports unusable files before the first connection
             self._certificates = certificates
+        else:
+            certificates = None
+
         bound, sockets = listeners.listen(url)
-        self._listening.append(_Listener(bound, sockets, certificates if url.secure else None, http_only))
+        self._listening.append(_Listener(url=bound, sockets=sockets, certificates=certificates, http_only=http_only))
         return bound
 
     async def start(self) -> None:
@@ -149,6 +160,7 @@ class GrpcServer:
         for listener in self._listening:
             listeners.close(listener.url, listener.sockets)
         self._listening.clear()
+
         for connection in tuple(self._connections):
             connection.drain()
         try:
@@ -161,20 +173,24 @@ class GrpcServer:
             for connection in tuple(self._connections):
                 connection.transport.abort()
             await self._no_connections.wait()
+
         await asyncio.gather(*self._handlers, return_exceptions=True)
 
     # New connections
 
     async def _accept(self, listener: _Listener, listening: socket.socket) -> None:
+        """Accept connections on one socket until cancelled."""
         while True:
             while local_sockets.needs_admission(listening) and len(self._accepting) > _ADMISSIONS_MAX:
                 await asyncio.wait(self._accepting, return_when=asyncio.FIRST_COMPLETED)
+
             try:
                 client = await listeners.accept(listening)
             except OSError as error:
                 _log.warning("cannot accept a connection", address=str(listener.url), error=str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
+
             if listener.certificates is None and not local_sockets.needs_admission(listening):
                 _run(self._connect(listener, client), self._connecting)
             else:
@@ -194,34 +210,39 @@ class GrpcServer:
         except OSError:
             client.close()
             return
+
         async with self._handshake_lock:
             await asyncio.sleep(0)
         _run(self._connect(listener, client), self._connecting)
 
     async def _connect(self, listener: _Listener, client: socket.socket) -> None:
+        """Serve an accepted socket, after a TLS handshake if the listener has certificates."""
         loop = asyncio.get_running_loop()
-        http, certificates = listener.http_only, listener.certificates
-        context = None if certificates is None else certificates.server_context()
+        context = None
+        if listener.certificates is not None:
+            context = listener.certificates.server_context()
+
+        def create_protocol() -> GrpcConnection | HttpConnection:
+            if listener.http_only is not None:
+                return HttpConnection(self, listener.http_only)
+            return GrpcConnection(self, loop, lambda: self.holding)
+
         try:
             if not listener.url.is_unix:
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no ping mechanism
-            await loop.connect_accepted_socket(
-                lambda: (
-                    GrpcConnection(self, loop, lambda: self.holding) if http is None else HttpConnection(self, http)
-                ),
-                client,
-                ssl=context,
-            )
+            await loop.connect_accepted_socket(create_protocol, client, ssl=context)
         except OSError as error:
             # Usually a certificate that one side does not trust.
             client.close()
             _log.warning(self._rejection, address=str(listener.url), error=str(error) or "closed by the caller")
 
     async def _verify_address(self, connection: Connection | HttpConnection) -> None:
+        """Resume a paused connection if its certificate is valid for its address, and otherwise reject it."""
         reason = await address_mismatch(connection.transport)
         if connection not in self._connections:
             return  # it was closed during the lookup
+
         if reason:
             self._reject(connection, reason)
         else:
@@ -241,12 +262,16 @@ class GrpcServer:
         """Register a new connection."""
         self._connections[connection] = None
         self._no_connections.clear()
-        reason = self._certificates.rejection(connection.transport) if self._certificates is not None else ""
+
+        reason = ""
+        if self._certificates is not None:
+            reason = self._certificates.rejection(connection.transport)
         if reason:
             self._reject(connection, reason)
         elif self._verify_addresses:
             connection.transport.pause_reading()  # no request may run before the DNS check finishes
             _run(self._verify_address(connection), self._connecting)
+
         if self._stopping:
             connection.drain()
 
@@ -261,6 +286,7 @@ class GrpcServer:
         if self._http is None:
             connection.transport.close()  # the client would not be able to read an error
             return
+
         http = HttpConnection(self, self._http)
         connection.transport.set_protocol(http)
         http.connection_made(connection.transport)
@@ -269,14 +295,23 @@ class GrpcServer:
 
     def open_stream(self, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
         """Start a call, or reject it if the headers are invalid or the method is unknown."""
-        found = self._methods.get(headers.path)
-        if found is None or headers.error is not None:
+        served = self._methods.get(headers.path)
+        if served is None or headers.error is not None:
             status = headers.error or self._table.unimplemented(headers.path)
             end_call(connection, Stream(stream_id), status, http_status=headers.http_status)
             return
+
         assert isinstance(connection, GrpcConnection)
-        call, method = found
-        call(method, connection, stream_id, headers)
+        call_class, method = served
+        call_class(method, connection, stream_id, headers)  # adds itself to the connection
+
+
+def _call_class(route: Route) -> _CallClass:
+    if route.method.kind is Kind.UNARY:
+        return UnaryCall
+    if route.batched:
+        return BatchedCall
+    return StreamCall
 
 
 def report_failure(
@@ -286,6 +321,7 @@ def report_failure(
     if not table.serving:
         # For example, a long read whose store was closed while it ran.
         return statuses.STOPPED
+
     _log.error("a handler failed", method=route.method.path, exc_info=error)
     on_error(error)
     return _HANDLER_FAILED

@@ -156,18 +156,23 @@ class Table:
         Raises (the returned function):
             Refused: The call ends with this status.
         """
-        handler, metrics = route.handler, route.metrics
+        handler = route.handler
+        metrics = route.metrics
 
         def handle(call: Call, raw: bytes) -> Any:
             metrics.started += 1
             request = decode(route, raw)
-            ctx, waiting = Context(call), None
+            ctx = Context(call)
+
+            # Skip `check` if it has nothing to do, because this runs for every request.
+            waiting = None
             unavailable = not self.serving or self.starting or self.out_of_service
             if unavailable or self.authorizer is not None or "hasleader" in call.metadata or self.learner():
                 waiting = self.check(ctx, route, request)
             self._count_version(ctx)
             if waiting is not None:
                 return Chained(waiting, lambda: handler(ctx, request))
+
             response = handler(ctx, request)
             if response.__class__ is bytes or isinstance(response, Pending):
                 return response
@@ -191,9 +196,14 @@ class Table:
         """
         code = statuses.OK
         try:
-            if (waiting := self.stream_opened(route, ctx)) is not None:
+            waiting = self.stream_opened(route, ctx)
+            if waiting is not None:
                 await waiting
-            await (_answer_each(route, ctx, stream) if route.batched else route.handler(ctx, stream))
+
+            if route.batched:
+                await _answer_each(route, ctx, stream)
+            else:
+                await route.handler(ctx, stream)
         except Refused as refused:
             code = refused.status.code
             raise
@@ -235,12 +245,18 @@ class Table:
             # request was definitely not executed, so after NO_LEADER the client can safely send it to another member.
             # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` also uses, permanently closes a
             # watch after NO_LEADER.
-            raise Refused(statuses.NO_LEADER if route.method.kind is Kind.UNARY else statuses.STOPPED)
+            if route.method.kind is Kind.UNARY:
+                raise Refused(statuses.NO_LEADER)
+            raise Refused(statuses.STOPPED)
+
         if self.learner() and not route.served_by_learner(request):
             raise Refused(statuses.NOT_SUPPORTED_FOR_LEARNER)
         if route.needs_leader and ctx.requires_leader and self.leaderless():
             raise Refused(statuses.NO_LEADER)
-        return None if self.authorizer is None else self.authorizer.authorize(ctx, route, request)
+
+        if self.authorizer is None:
+            return None
+        return self.authorizer.authorize(ctx, route, request)
 
     def end_streams(self, status: Status, only: Callable[[Context], bool] = lambda ctx: True) -> None:
         """End all streams with `status`, or those that `only` selects."""
@@ -254,15 +270,17 @@ class Table:
         Source: grpc-go server.go handleStream.
         """
         service, _, name = path.removeprefix("/").rpartition("/")
-        known = {one.rpartition("/")[0] for one in (*self.routes, *METHODS)}
-        if f"/{service}" in known:
+        known_services = {known_path.rpartition("/")[0] for known_path in (*self.routes, *METHODS)}
+        if f"/{service}" in known_services:
             return Status(statuses.UNIMPLEMENTED, f"unknown method {name} for service {service}")
         return Status(statuses.UNIMPLEMENTED, f"unknown service {service}")
 
     def _count_version(self, ctx: Context) -> None:
+        """Count a call in `client_versions`."""
         version = ctx.call.metadata.get("client-api-version", "unknown")
         if isinstance(version, bytes):
             raise Refused(statuses.INVALID_CLIENT_API_VERSION)
+
         if version not in self.client_versions and version != "unknown":
             anonymous = self.authorizer is not None and not ctx.identity.user
             if anonymous or len(version) > _VERSION_LENGTH_MAX or len(self.client_versions) >= _VERSIONS_MAX:
@@ -272,16 +290,21 @@ class Table:
 
 def _log_slow_call(route: Route, code: int, seconds: float) -> None:
     """Log a slow call, unless one that took about as long has just been logged."""
-    metrics, now = route.metrics, monotonic()
+    metrics = route.metrics
+    now = monotonic()
     if now >= metrics.logged_at + _SLOW_LOG_INTERVAL_S or seconds > 2 * metrics.logged_seconds:
-        metrics.logged_at, metrics.logged_seconds = now, seconds
+        metrics.logged_at = now
+        metrics.logged_seconds = seconds
         _log.warning("request stats", method=route.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
 
 
 async def _answer_each(route: Route, ctx: Context, stream: CallStream) -> None:
+    """Serve a stream with a batched handler, one request at a time."""
     while (request := await stream.receive()) is not None:
         responses = route.handler(ctx, [request])
-        await stream.send((await responses if isinstance(responses, Pending) else responses)[0])
+        if isinstance(responses, Pending):
+            responses = await responses
+        await stream.send(responses[0])
 
 
 def decode(route: Route, raw: bytes) -> Any:
@@ -295,6 +318,7 @@ def decode(route: Route, raw: bytes) -> Any:
     except DecodeError:
         name = route.method.request.DESCRIPTOR.name
         raise Refused(Status(statuses.INTERNAL, f"grpc: error unmarshalling request: invalid {name}")) from None
+
     # Unknown fields would be written to the log. There the request is nested one level deeper, which can exceed the
     # nesting limit of protobuf and make the entry unreadable.
     request.DiscardUnknownFields()
@@ -361,7 +385,7 @@ class Context:
 
     @property
     def peer(self) -> str:
-        """Return the client's address."""
+        """The client's address."""
         return self.call.peer()
 
     @property
@@ -372,7 +396,7 @@ class Context:
 
     @property
     def remaining(self) -> float | None:
-        """Return the seconds until the client's deadline, or None if there is none."""
+        """The seconds until the client's deadline, or None if there is none."""
         return self.call.time_remaining()
 
     def on_end(self, callback: Callable[[], object]) -> None:
@@ -381,10 +405,12 @@ class Context:
 
     def end(self, status: Status) -> None:
         """End a stream from the server side. If called more than once, the first status wins."""
-        if self.ended is None:
-            self.ended = status
-            if self._on_end is not None:
-                self._on_end()
+        if self.ended is not None:
+            return
+
+        self.ended = status
+        if self._on_end is not None:
+            self._on_end()
 
 
 class ClientDisconnected(Exception):

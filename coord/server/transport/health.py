@@ -33,10 +33,13 @@ class Health:
 
     def set_serving(self, serving: bool) -> None:
         """Change the state and notify all watchers."""
-        if serving != self._serving:
-            self._serving = serving
-            changed, self._changed = self._changed, asyncio.Event()
-            changed.set()
+        if serving == self._serving:
+            return
+
+        self._serving = serving
+        changed = self._changed
+        self._changed = asyncio.Event()
+        changed.set()
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -53,8 +56,9 @@ class Health:
     async def _watch(self, ctx: Context, stream: CallStream) -> None:
         request = await stream.receive()
         while True:
-            changed = self._changed
-            await stream.send(_UNKNOWN_SERVICE if request.service else self._state())
+            changed = self._changed  # before sending, so that a change during the send is not missed
+            response = _UNKNOWN_SERVICE if request.service else self._state()
+            await stream.send(response)
             await changed.wait()
 
     def _state(self) -> HealthCheckResponse:

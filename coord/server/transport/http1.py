@@ -69,7 +69,8 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         self._upgraded: Callable[[bytes], None] | None = None
 
     def _begin(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._input, self._output = reader, writer
+        self._input = reader
+        self._output = writer
         self._serving = asyncio.get_running_loop().create_task(self._serve())
 
     # Called by the event loop
@@ -82,7 +83,10 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
-        (self._upgraded or super().data_received)(data)
+        if self._upgraded is not None:
+            self._upgraded(data)
+        else:
+            super().data_received(data)
 
     def eof_received(self) -> bool:
         """Close the connection. As in etcd, a client that half-closes is assumed not to want a response."""
@@ -104,11 +108,12 @@ class HttpConnection(asyncio.StreamReaderProtocol):
     # Requests
 
     async def _serve(self) -> None:
+        """Serve requests until the connection cannot be reused, and close it."""
         try:
             while await self._serve_request() and not self._draining:
                 self._http.start_next_cycle()
         except h11.RemoteProtocolError as error:
-            if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):  # no response has been started
                 await self.respond(error.error_status_hint, f"{error}\n".encode(), [("Connection", "close")])
         except (ConnectionError, TimeoutError):
             pass
@@ -124,14 +129,18 @@ class HttpConnection(asyncio.StreamReaderProtocol):
             request = await self._receive()
         if not isinstance(request, h11.Request):
             return False
+
         self._headers_only = request.method == b"HEAD"
         await self._handler(HttpExchange(self, request))
+
+        # Discard the part of the body that the handler did not read.
         async with asyncio.timeout(_REST_TIMEOUT_S):
             while await self.read_body():
                 pass
         return self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
 
     async def _receive(self) -> Any:
+        """Return the next h11 event, reading as much input as it needs."""
         while (event := self._http.next_event()) is h11.NEED_DATA:
             if self._http.they_are_waiting_for_100_continue:
                 await self._send(h11.InformationalResponse(status_code=100, headers=[]))
@@ -142,6 +151,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         """Return the next chunk of the body; empty at the end."""
         if self._http.their_state is not h11.SEND_BODY:
             return b""
+
         await asyncio.sleep(0)  # 64 KiB of buffered input can contain 10,000 chunks
         event = await self._receive()
         return bytes(event.data) if isinstance(event, h11.Data) else b""
@@ -150,8 +160,9 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
     async def respond(self, status: int, body: bytes, headers: Headers) -> None:
         """Send a complete response in one write: Go clients may cancel a request as soon as they have the headers."""
-        length = [] if status == HTTPStatus.NO_CONTENT else [("Content-Length", str(len(body)))]
-        await self._send(_head(status, [*headers, *length]), *self._body(body), h11.EndOfMessage())
+        if status != HTTPStatus.NO_CONTENT:
+            headers = [*headers, ("Content-Length", str(len(body)))]
+        await self._send(_head(status, headers), *self._body(body), h11.EndOfMessage())
 
     async def start(self, status: int, headers: Headers) -> None:
         """Send the response status and headers."""
@@ -172,7 +183,10 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         await self._send(h11.InformationalResponse(status_code=101, headers=headers, reason=_REASONS[101]))
 
     def _body(self, data: bytes) -> list[h11.Data]:
-        return [h11.Data(data=data)] if data and not self._headers_only else []  # an empty chunk would end the body
+        """Return the events that send a chunk of the body."""
+        if not data or self._headers_only:  # an empty chunk would end the body
+            return []
+        return [h11.Data(data=data)]
 
     async def _send(self, *events: Any) -> None:
         self._output.write(b"".join(self._http.send(event) or b"" for event in events))
@@ -180,8 +194,8 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
 
 def _head(status: int, headers: Headers) -> h11.Response:
-    sent = [*headers, ("Date", formatdate(usegmt=True))]
-    return h11.Response(status_code=status, headers=sent, reason=_REASONS.get(status, ""))
+    dated = [*headers, ("Date", formatdate(usegmt=True))]
+    return h11.Response(status_code=status, headers=dated, reason=_REASONS.get(status, ""))
 
 
 class HttpExchange:

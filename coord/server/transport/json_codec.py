@@ -29,9 +29,11 @@ def error_json(status: Status) -> dict[str, Any]:
 
 
 def to_json(kind: Any, raw: bytes, wrap: bool) -> bytes:
-    """Convert an encoded response to JSON."""
+    """Convert an encoded response to JSON. With `wrap`, it becomes the field "result", as in a stream."""
     value = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
-    return dump_json({"result": value} if wrap else value)
+    if wrap:
+        value = {"result": value}
+    return dump_json(value)
 
 
 _SPACE = re.compile(r"[ \t\r\n]*")
@@ -52,27 +54,38 @@ def _exact_number(text: str) -> int | float:
 def _next_value(text: str, position: int) -> tuple[Any, int] | None:
     """Return the JSON value at a position and the position after it, or None if it is incomplete or invalid."""
     begin = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # it matches everywhere
+    if begin >= len(text):
+        return None
+
     try:
-        return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin) if begin < len(text) else None
+        return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin)
     except (ValueError, RecursionError):
         return None
 
 
 def next_message(kind: Any, text: str, position: int) -> tuple[Any, int] | None:
     """Like `_next_value`, but convert the value to a message."""
-    found = _next_value(text, position)
-    return found and (_to_message(kind, found[0]), found[1])
+    parsed = _next_value(text, position)
+    if parsed is None:
+        return None
+    value, end = parsed
+    return _to_message(kind, value), end
 
 
 def parse_first(kind: Any, body: bytes) -> bytes:
     """Return the first JSON value of a body, protobuf-encoded. Trailing data is ignored, as in etcd."""
     if body.count(b",") + body.count(b"{") > _VALUES_MAX:
         raise Refused(Status(statuses.RESOURCE_EXHAUSTED, f"the request has more than {_VALUES_MAX} JSON values"))
+
     text = body.decode("utf-8", "replace")
-    found = _next_value(text, 0)
-    if found is None and text.strip():
+    parsed = _next_value(text, 0)
+    if parsed is not None:
+        value, _ = parsed
+    elif text.strip():
         raise Refused(Status(statuses.INVALID_ARGUMENT, "the body is not valid JSON"))
-    return bytes(_to_message(kind, found[0] if found else {}).SerializeToString())
+    else:
+        value = {}  # an empty body is an empty request
+    return bytes(_to_message(kind, value).SerializeToString())
 
 
 def _to_message(kind: Any, value: Any) -> Any:
@@ -94,7 +107,9 @@ _BASE64 = re.compile(r"[\w+/-]*={0,2}", re.ASCII)
 def _is_base64(text: str) -> bool:
     """Return whether a string is standard or URL-safe base64, with or without padding."""
     text = text.replace("\r", "").replace("\n", "")  # the `base64` command wraps long lines
-    return _BASE64.fullmatch(text) is not None and (len(text) % 4 == 0 or not text.endswith("="))
+    if _BASE64.fullmatch(text) is None:
+        return False
+    return len(text) % 4 == 0 or not text.endswith("=")
 
 
 def _check(descriptor: Descriptor, value: Any) -> None:
@@ -106,14 +121,19 @@ def _check(descriptor: Descriptor, value: Any) -> None:
     """
     if not isinstance(value, dict):
         raise json_format.ParseError(f"{descriptor.name} must be a JSON object")
+
     for field in descriptor.fields:
         for name in {field.name, field.json_name} & value.keys():
-            if field.type in _INTEGER_TYPES and isinstance(text := value[name], str):
-                value[name] = _exact_number(text) if _FRACTION_OR_EXPONENT.search(text) else text
-            for each in value[name] if isinstance(value[name], list) else [value[name]]:
-                if field.message_type is not None and each is not None:
-                    _check(field.message_type, each)
-                elif isinstance(each, float):  # no request has such a field
+            given = value[name]
+            if field.type in _INTEGER_TYPES and isinstance(given, str) and _FRACTION_OR_EXPONENT.search(given):
+                given = _exact_number(given)
+                value[name] = given
+
+            elements = given if isinstance(given, list) else [given]
+            for element in elements:
+                if field.message_type is not None and element is not None:
+                    _check(field.message_type, element)
+                elif isinstance(element, float):  # no request has such a field
                     raise json_format.ParseError(f"invalid value for field {name}: not a 64-bit integer")
-                elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(each, str) and not _is_base64(each):
-                    raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(each)}")
+                elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(element, str) and not _is_base64(element):
+                    raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(element)}")

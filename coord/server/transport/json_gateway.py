@@ -139,10 +139,18 @@ class Gateway:
             await self._call(exchange)
         except Refused as refused:
             code, text = refused.status
-            extra = [("WWW-Authenticate", text)] if code == statuses.UNAUTHENTICATED else []
-            await exchange.respond(_HTTP_STATUS.get(code, 500), dump_json(error_json(refused.status)), [_JSON, *extra])
+            headers = [_JSON]
+            if code == statuses.UNAUTHENTICATED:
+                headers.append(("WWW-Authenticate", text))
+            body = dump_json(error_json(refused.status))
+            await exchange.respond(_HTTP_STATUS.get(code, 500), body, headers)
 
     async def _call(self, exchange: HttpExchange) -> None:
+        """Call the method that the URL names, and send its responses.
+
+        Raises:
+            Refused: The call failed before a response was started.
+        """
         method = URLS.get(exchange.path)
         if method is None:
             raise Refused(Status(statuses.NOT_FOUND, "Not Found"))
@@ -151,11 +159,13 @@ class Gateway:
         route = self._table.routes.get(method.path)
         if route is None:
             raise Refused(self._table.unimplemented(method.path))
+
         call = HttpCall(exchange)
         if route.method.kind is Kind.UNARY:
             response = await self._call_unary(route, call, await self._read(exchange, route, method, call))
             await exchange.respond(200, await self.to_json(method, response), _SUCCESS)
         elif method.kind is Kind.UNARY:
+            # A unary method that the server handles like a stream, such as Lock.
             request = method.request.FromString(await self._read(exchange, route, method, call))
             await self._call_stream(route, call, _SingleAnswer(self, exchange, method, request))
         else:
@@ -169,8 +179,12 @@ class Gateway:
             text = await exchange.read_all(2 * limit)  # base64 needs 4/3 of the size
         except BodyTooLarge:
             raise Refused(_too_large(2 * limit, limit)) from None
-        if len(text) > (_LOGIN_BYTES if method is methods.AUTHENTICATE else _INLINE_BYTES):
+
+        # Anonymous callers must be able to log in, but not to occupy the threads that convert large requests.
+        anonymous_bytes_max = _LOGIN_BYTES if method is methods.AUTHENTICATE else _INLINE_BYTES
+        if len(text) > anonymous_bytes_max:
             await self._require_user(route, call)
+
         request = await self.convert(len(text), parse_first, method.request, text)
         if len(request) > limit:
             raise Refused(_too_large(len(request), limit))
@@ -178,18 +192,24 @@ class Gateway:
 
     async def _require_user(self, route: Route, call: HttpCall) -> None:
         """Reject callers without a valid token if authentication is enabled, so they cannot tie up the threads."""
-        if self._table.authorizer is not None:
-            unary = replace(route, method=route.method._replace(kind=Kind.UNARY), rule=Rule.USER)
-            waiting = self._table.authorizer.authorize(Context(call), unary, None)
-            if waiting is not None:
-                await waiting.wait()
+        if self._table.authorizer is None:
+            return
+
+        unary = replace(route, method=route.method._replace(kind=Kind.UNARY), rule=Rule.USER)
+        waiting = self._table.authorizer.authorize(Context(call), unary, None)
+        if waiting is not None:
+            await waiting.wait()
 
     async def _call_unary(self, route: Route, call: HttpCall, request: bytes) -> Any:
-        began, code = perf_counter(), statuses.OK
+        """Call a unary handler within the client's deadline, count the call, and return its response."""
+        began = perf_counter()
+        code = statuses.OK
         try:
             async with asyncio.timeout(call.time_remaining()):
                 response = self._unary[route.method.path](call, request)
-                return await response.wait() if isinstance(response, Pending) else response
+                if isinstance(response, Pending):
+                    return await response.wait()
+                return response
         except Refused as refused:
             code = refused.status.code
             raise
@@ -207,12 +227,17 @@ class Gateway:
             self._table.record(route, code, perf_counter() - began)
 
     async def _call_stream(self, route: Route, call: HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
+        """Run a stream handler within the client's deadline, and end the response with its status."""
         context = Context(call)
         # Use a separate task, because the server ends streams by cancelling them and the connection must survive that.
         task = asyncio.create_task(self._table.stream(route, context, stream))
         context.on_end(task.cancel)
-        timeout, loop = call.time_remaining(), asyncio.get_running_loop()
-        timer = None if timeout is None else loop.call_later(timeout, context.end, DEADLINE_EXCEEDED)
+
+        timer = None
+        timeout = call.time_remaining()
+        if timeout is not None:
+            timer = asyncio.get_running_loop().call_later(timeout, context.end, DEADLINE_EXCEEDED)
+
         try:
             await task
         except Refused as refused:
@@ -233,14 +258,19 @@ class Gateway:
 
     async def to_json(self, method: Method, response: Any, wrap: bool = False) -> bytes:
         """Convert a handler's response: a message, its encoding, or the chunks of its encoding."""
-        raw = b"".join(response) if isinstance(response, list) else response
-        raw = raw if isinstance(raw, bytes) else raw.SerializeToString()
+        if isinstance(response, list):
+            raw = b"".join(response)
+        elif isinstance(response, bytes):
+            raw = response
+        else:
+            raw = response.SerializeToString()
         return await self.convert(len(raw), to_json, method.response, raw, wrap)
 
     async def convert(self, size: int, work: Callable[..., T], *arguments: Any) -> T:
         """Convert a message of `size` bytes, in a thread if it is large."""
         if size <= _INLINE_BYTES:
             return work(*arguments)
+
         thread = self._medium if size <= _MEDIUM_BYTES else self._large
         return await asyncio.get_running_loop().run_in_executor(thread, work, *arguments)
 
@@ -264,6 +294,7 @@ class HttpCall:
                 headers.append((name, value))
             elif name.startswith(b"grpc-metadata-"):
                 headers.append((name.removeprefix(b"grpc-metadata-"), value))
+
         self._headers = RequestHeaders(headers)
         if self._headers.error is not None:
             raise Refused(self._headers.error)
@@ -278,7 +309,9 @@ class HttpCall:
     def time_remaining(self) -> float | None:
         """Return the seconds remaining until the ``Grpc-Timeout`` deadline, or None if it is not set."""
         timeout = self._headers.timeout
-        return None if timeout is None else max(0.0, self._began + timeout - perf_counter())
+        if timeout is None:
+            return None
+        return max(0.0, self._began + timeout - perf_counter())
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
         """Return the names in the client certificate; empty without TLS."""
@@ -299,7 +332,7 @@ class _JsonStream:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._text = ""  # received; parsed up to `_position`
         self._position = 0
-        self._no_request = method.kind is Kind.SERVER_STREAM  # an empty body means an empty request
+        self._needs_request = method.kind is Kind.SERVER_STREAM  # an empty body then means an empty request
 
     async def receive(self) -> Any:
         """Return the next request, or None after the last one.
@@ -308,28 +341,43 @@ class _JsonStream:
             Refused: The request is invalid or too large.
         """
         await asyncio.sleep(0)  # yield to other clients between requests
-        while (found := await self._next_request()) is None:
+        while (parsed := await self._next_request()) is None:
             if len(self._text) - self._position > _STREAM_REQUEST_BYTES:
                 raise Refused(Status(statuses.RESOURCE_EXHAUSTED, "the streamed request is too large"))
+
             part = await self._exchange.read()
             self._text = self._text[self._position :] + self._decoder.decode(part)
             self._position = 0
             if not part:
-                if self._text.strip():
-                    raise Refused(Status(statuses.INVALID_ARGUMENT, "unexpected EOF"))
-                first, self._no_request = self._no_request, False
-                return self._method.request() if first else None
-        request, self._position = found
-        self._no_request = False
+                return self._end_of_body()
+
+        request, self._position = parsed
+        self._needs_request = False
         return request
+
+    def _end_of_body(self) -> Any:
+        """Return None, or an empty request if the method needs one and the body had none.
+
+        Raises:
+            Refused: The body ends inside a request.
+        """
+        if self._text.strip():
+            raise Refused(Status(statuses.INVALID_ARGUMENT, "unexpected EOF"))
+        if not self._needs_request:
+            return None
+
+        self._needs_request = False
+        return self._method.request()
 
     async def _next_request(self) -> tuple[Any, int] | None:
         """Return the next request and the position after it, or None if it is incomplete."""
-        text, position = self._text, self._position
-        if len(text) - position > _INLINE_BYTES and self._require_user is not None:
+        text = self._text
+        position = self._position
+        size = len(text) - position
+        if size > _INLINE_BYTES and self._require_user is not None:
             await self._require_user()
             self._require_user = None
-        return await self._gateway.convert(len(text) - position, next_message, self._method.request, text, position)
+        return await self._gateway.convert(size, next_message, self._method.request, text, position)
 
     async def send(self, message: Any) -> None:
         """Send a message or its encoding. Waits while the write buffer is full.
@@ -350,6 +398,7 @@ class _JsonStream:
         if not self._exchange.started:
             status = 200 if error is None else _HTTP_STATUS.get(error.code, 500)
             await self._exchange.start(status, [_JSON])
+
         if error is not None:
             await self._exchange.send(dump_json({"error": error_json(error)}) + b"\n")
         await self._exchange.end()

@@ -1,4 +1,4 @@
-"""Listening sockets."""
+"""Listening sockets: binding, accepting and closing, for TCP and Unix addresses."""
 
 from __future__ import annotations
 
@@ -49,10 +49,12 @@ def listen(url: Url) -> tuple[Url, list[socket.socket]]:
         sockets[0].bind(url.path)
     else:
         sockets = _bind_port(url.host, url.port)
-        url = Url(url.scheme, url.host, sockets[0].getsockname()[1])
-    for each in sockets:
-        each.setblocking(False)
-        each.listen(_BACKLOG)
+        actual_port = sockets[0].getsockname()[1]
+        url = Url(url.scheme, url.host, actual_port)
+
+    for sock in sockets:
+        sock.settimeout(0)  # non-blocking
+        sock.listen(_BACKLOG)
     return url, sockets
 
 
@@ -62,13 +64,14 @@ def close(url: Url, sockets: list[socket.socket]) -> None:
         # Remove the file before closing: while we listen on it no other server can take it, so it is ours.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(url.path)
-    for each in sockets:
-        each.close()
+    for sock in sockets:
+        sock.close()
 
 
 async def readable(sock: socket.socket) -> None:
     """Wait until a socket is readable: it has data, EOF, or a connection to accept."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(sock, ready.set)
     try:
         await ready.wait()
@@ -84,7 +87,7 @@ async def accept(listening: socket.socket) -> socket.socket:
         except BlockingIOError:
             await readable(listening)
         else:
-            client.setblocking(False)
+            client.settimeout(0)  # non-blocking
             return client
 
 
@@ -92,22 +95,26 @@ def _bind_port(host: str, port: int) -> list[socket.socket]:
     """Bind one port on all addresses of `host`."""
     if host in _ANY_ADDRESS:
         return [_bind_any_address(host, port)]
+
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
         raise ListenError(f"listen tcp {host}:{port}: {error.strerror}") from error
+
     bound: list[socket.socket] = []
-    for family, _, _, _, address in found:
+    for family, _, _, _, address in records:
         try:
             bound.append(_bind(family, (address[0], port, *address[2:])))
         except OSError as error:
             # "localhost" resolves to an IPv6 address even on machines without IPv6.
-            if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(found) > 1:
+            if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(records) > 1:
                 continue
-            for each in bound:
-                each.close()
+            for sock in bound:
+                sock.close()
             raise _bind_error(str(address[0]), port, error) from error
-        port = port or bound[0].getsockname()[1]
+        if not port:
+            port = bound[0].getsockname()[1]  # the other addresses must use the port that the system chose
+
     if not bound:
         raise ListenError(f"listen tcp {host}:{port}: not an address of this machine")
     return bound
@@ -120,6 +127,7 @@ def _bind_any_address(host: str, port: int) -> socket.socket:
     except OSError as error:
         if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
             raise _bind_error(host, port, error) from error
+
     try:
         return _bind(socket.AF_INET, ("0.0.0.0", port))
     except OSError as error:
@@ -156,6 +164,8 @@ def _free_path(path: str) -> None:
         return
     if not is_socket:
         raise ListenError(f"listen unix {path}: bind: the file exists and is not a socket")
+
+    # Only a connection attempt shows whether the server that created the file is still running.
     with local_sockets.new_socket() as probe:
         probe.settimeout(1.0)
         try:
@@ -174,6 +184,7 @@ def _free_path(path: str) -> None:
 def client_address(transport: Any) -> str:
     """Return the client's address in gRPC's format: ``ipv4:127.0.0.1:40000``, ``ipv6:[::1]:40000`` or ``unix:``."""
     match transport.get_extra_info("peername"):
-        case (host, port, *more):
-            return f"{'ipv6' if more else 'ipv4'}:{Url('http', host, port).grpc_address}"
+        case (host, port, *ipv6_fields):
+            family = "ipv6" if ipv6_fields else "ipv4"
+            return f"{family}:{Url('http', host, port).grpc_address}"
     return "unix:"

@@ -36,11 +36,14 @@ def add_certificates(config: ServerConfig) -> None:
     Raises:
         CertificateFileError: The `cryptography` package is missing, or a file cannot be written.
     """
-    fixtures, years = Path(config.directory, "fixtures"), config.self_signed_cert_validity
+    fixtures = Path(config.directory, "fixtures")
+    years = config.self_signed_cert_validity
+
     if config.client_security.makes_certificate:
         hosts = [parse_url(url).host for url in config.listen_client_urls]
         cert, key = _files(fixtures / "client", hosts, years)
         config.client_security = replace(config.client_security, cert_file=cert, key_file=key)
+
     if config.peer_security.makes_certificate:
         cert, key = _files(fixtures / "peer", [_MEMBER], years)
         config.peer_security = replace(
@@ -69,6 +72,7 @@ def _files(directory: Path, hosts: Sequence[str], years: int) -> list[str]:
 
 
 def _make(hosts: Sequence[str], years: int) -> tuple[bytes, bytes]:
+    """Return a new certificate and its private key, in PEM format."""
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -83,7 +87,9 @@ def _certificate(key: Any, hosts: Sequence[str], years: int) -> Any:
 
     name = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "coord")])
     now = datetime.now(UTC)
-    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+    builder = x509.CertificateBuilder(
+        issuer_name=name, subject_name=name, public_key=key.public_key(), serial_number=x509.random_serial_number()
+    )
     return (
         builder.not_valid_before(now - timedelta(hours=1))  # allow for clock skew
         .not_valid_after(now + years * timedelta(days=365))

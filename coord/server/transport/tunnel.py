@@ -36,13 +36,17 @@ class TlsChannel:
 
         Calls cannot report the reason, because grpcio only sees a closed socket.
         """
-        self._url, self._certificates, self._report = url, certificates, report
+        self._url = url
+        self._certificates = certificates
+        self._report = report
+
         self._listening, target = local_sockets.bind_unnamed()
         self._listening.listen()
-        self._listening.setblocking(False)
+        self._listening.settimeout(0)  # non-blocking
         accepting = asyncio.create_task(self._accept())
         accepting.add_done_callback(lambda _: self._listening.close())
         self._tasks = {accepting}
+
         authority = "localhost" if url.is_unix else url.grpc_address
         # etcd ignores the client's certificate in requests with the scheme http.
         headers = ("grpc.default_authority", authority), ("grpc.http2_scheme", "https")
@@ -65,6 +69,7 @@ class TlsChannel:
         await asyncio.wait(self._tasks)
 
     async def _accept(self) -> None:
+        """Accept the connections of grpcio, and relay each one in a task."""
         while True:
             await readable(self._listening)  # loop.sock_accept() leaks the connection if it is cancelled
             try:
@@ -73,6 +78,7 @@ class TlsChannel:
                 self._report(str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
+
             # Any process can connect to this socket, and would then act with our certificate.
             if peer_pid(local) == os.getpid():
                 self._start_relay(*await asyncio.open_connection(sock=local))
@@ -92,17 +98,20 @@ class TlsChannel:
             self._report(str(error) or type(error).__name__)
 
     async def _forward(self, from_grpc: asyncio.StreamReader, to_grpc: asyncio.StreamWriter) -> None:
+        """Connect to the server, and copy data in both directions until one side closes."""
         tls = self._certificates.dial_options(self._url, "h2")
         async with asyncio.timeout(_CONNECT_S):
             from_server, to_server = await addresses.connect(self._url, **tls)
+
         sending = asyncio.create_task(_send(from_grpc, to_server))
         try:
             # With TLS 1.3 the handshake completes before the server has checked our certificate.
-            first = await from_server.read(1)
-            if not first:
+            first_byte = await from_server.read(1)
+            if not first_byte:
                 raise ConnectionError("no response after the TLS handshake; check that server's log")
             self._report("")
-            to_grpc.write(first)
+
+            to_grpc.write(first_byte)
             with contextlib.suppress(ConnectionError):  # the calls report a lost connection
                 await addresses.copy(from_server, to_grpc)
         finally:

@@ -91,11 +91,13 @@ class Connection(asyncio.Protocol):
             server.keepalive, server.parse_headers, partial(server.open_stream, self), self.writer, self._monitor
         )
         self.streams = self._reader.streams
+
         self._input = b""  # received but not yet parsed
         self._output: list[bytes] = []  # to be written together
         self._output_bytes = 0
-        self._processing = False
-        self._scheduled = False
+
+        self._processing = False  # `_process` is running
+        self._scheduled = False  # a call of `_process` is scheduled
         self._reading = True
         self._preface_received = False
         self._draining = False
@@ -131,8 +133,9 @@ class Connection(asyncio.Protocol):
         """See `asyncio.Protocol`."""
         if self._closed:
             return
+
         self._monitor.last_activity = self._loop.time()
-        self._input = self._input + data if self._input else data
+        self._input += data
         if not self._scheduled:
             self._process()
 
@@ -148,10 +151,13 @@ class Connection(asyncio.Protocol):
         self._scheduled = False
         if self._closed:
             return
+
         if self.writer.paused and self.transport.get_write_buffer_size() > _UNREAD_BYTES:
-            self._set_reading(False)
+            self._set_reading(wanted=False)
             return
-        self._processing, unfinished = True, False
+
+        self._processing = True
+        unfinished = False
         try:
             self.writer.send_queued()
             if self._preface_received or self._read_preface():
@@ -168,38 +174,45 @@ class Connection(asyncio.Protocol):
         finally:
             self._processing = False
             self._flush()
+
         if unfinished:
             self._schedule()
+        # Accept more input only once this is handled, so that it cannot pile up.
         self._set_reading(self._closed or not unfinished)
 
     def _read_preface(self) -> bool:
         """Read the client's connection preface and send the server's. Return False if it is still incomplete."""
         preface = frames.PREFACE
         if not self._input.startswith(preface):
-            if not preface.startswith(self._input):
+            if not preface.startswith(self._input):  # it is not HTTP/2, whatever follows
                 self._closed = True
                 self._monitor.stop()
                 self._server.switch_protocol(self, self._input)
             return False
+
         self._input = self._input[len(preface) :]
         self._preface_received = True
+
         settings = (
             (frames.MAX_CONCURRENT_STREAMS, self._server.keepalive.max_concurrent_streams),
             (frames.INITIAL_WINDOW_SIZE, STREAM_WINDOW),
             (frames.MAX_HEADER_LIST_SIZE, LIST_BYTES),
         )
-        self._write(frames.frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*each) for each in settings)))
+        payload = b"".join(frames.SETTING.pack(*setting) for setting in settings)
+        self._write(frames.frame(frames.SETTINGS, 0, 0, payload))
         self.writer.send_window_update(0, CONNECTION_WINDOW - frames.DEFAULT_WINDOW)
         self._monitor.schedule_ping()
         return True
 
     def _set_reading(self, wanted: bool) -> None:
-        if wanted != self._reading and not self.transport.is_closing():
-            self._reading = wanted
-            if wanted:
-                self.transport.resume_reading()
-            else:
-                self.transport.pause_reading()
+        if wanted == self._reading or self.transport.is_closing():
+            return
+
+        self._reading = wanted
+        if wanted:
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
 
     # Output
 
@@ -207,21 +220,28 @@ class Connection(asyncio.Protocol):
         """Write bytes, coalescing them if more are likely to follow: a write costs more than building a response."""
         self._output.append(data)
         self._output_bytes += len(data)
+
         if self._output_bytes > _WRITE_BUFFER_BYTES:
             self._flush()
-        elif not self._processing:
-            if len(self.streams) < 2:
+        elif not self._processing:  # otherwise `_process` flushes when it ends
+            if len(self.streams) < 2:  # no other response can follow
                 self._flush()
-            elif len(self._output) == 1:
+            elif len(self._output) == 1:  # otherwise a flush is already scheduled
                 self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        if self._output:
-            output, self._output, self._output_bytes = self._output, [], 0
-            if self._monitor.acknowledge_at <= self._loop.time():
-                output.append(self._monitor.take_acknowledgement())
-            if not self.transport.is_closing():
-                self.transport.write(b"".join(output))
+        """Write the buffered frames, together with a delayed ping acknowledgement if one is due."""
+        if not self._output:
+            return
+
+        output = self._output
+        self._output = []
+        self._output_bytes = 0
+
+        if self._monitor.acknowledge_at <= self._loop.time():
+            output.append(self._monitor.take_acknowledgement())
+        if not self.transport.is_closing():
+            self.transport.write(b"".join(output))
 
     def _response_sent(self, stream: Stream) -> None:
         self.streams.pop(stream.stream_id, None)
@@ -237,10 +257,13 @@ class Connection(asyncio.Protocol):
         """Send GOAWAY, finish the requests that the client sent before receiving it, and close."""
         if self._closed:
             return  # already waiting for the client to read the last bytes
+
         self._draining = True
         if not self._preface_received:
             self.transport.close()
             return
+
+        # This GOAWAY has the highest possible stream ID, so requests that are already in flight are still accepted.
         goaway = frames.TWO_NUMBERS.pack(frames.ID_MASK, frames.NO_ERROR)
         self._write(frames.frame(frames.GOAWAY, 0, 0, goaway) + frames.frame(frames.PING, 0, 0, DRAIN_PING))
 
@@ -253,18 +276,21 @@ class Connection(asyncio.Protocol):
 
         Closing a socket that has unread input discards what the client has not read yet, such as the end of a response.
         """
-        last = frames.TWO_NUMBERS.pack(self._reader.last_stream_id, code)
-        self._write(frames.frame(frames.GOAWAY, 0, 0, last + text.encode()))
+        goaway = frames.TWO_NUMBERS.pack(self._reader.last_stream_id, code)
+        self._write(frames.frame(frames.GOAWAY, 0, 0, goaway + text.encode()))
         self._flush()
+
         self._closed = True
         self._cancel_streams()
         self.writer.close()
+
         if self.transport.can_write_eof():  # TLS cannot half-close
             self.transport.write_eof()
-        self._set_reading(True)  # otherwise the loop would not notice the client closing
+        self._set_reading(wanted=True)  # otherwise the loop would not notice the client closing
         self._monitor.abort_when_flushed(self.transport.get_write_buffer_size)
 
     def _cancel_streams(self) -> None:
+        """Cancel the open streams, a limited number per iteration of the loop."""
         if self._reader.cancel_streams(_CANCELLATIONS_PER_SLICE):
             self._loop.call_soon(self._cancel_streams)
 

@@ -80,9 +80,12 @@ class KeepaliveMonitor:
 
     def schedule_ping(self) -> None:
         """Start pinging the client whenever it has been silent for too long."""
-        after = self._policy.ping_after_s
-        left = self.last_activity + after - self._loop.time()
-        self._set_timer(self._loop.call_later(max(left, 0), self._check_activity) if after > 0 else None)
+        interval = self._policy.ping_after_s
+        remaining = self.last_activity + interval - self._loop.time()
+        if interval > 0:
+            self._set_timer(self._loop.call_later(max(remaining, 0), self._check_activity))
+        else:
+            self._set_timer(None)
 
     def abort_when_flushed(self, unsent_bytes: Callable[[], int]) -> None:
         """Abort the connection shortly after the last bytes are sent, or when the client takes too long to read them.
@@ -102,7 +105,8 @@ class KeepaliveMonitor:
     def stop(self) -> None:
         """Stop monitoring a closed connection."""
         self._set_timer(None)
-        self._write = self._abort = ignore
+        self._write = ignore
+        self._abort = ignore
 
     def pings_too_often(self, *, has_streams: bool, sent_data: bool) -> bool:
         """Count a ping from the client, and return whether it exceeds the limit.
@@ -112,12 +116,15 @@ class KeepaliveMonitor:
             sent_data: The server sent data since the last ping. gRPC clients ping after receiving data to estimate
                 bandwidth, so such a ping is always allowed.
         """
-        now, previous = self.last_activity, self._last_ping
+        now = self.last_activity
+        previous = self._last_ping
         self._last_ping = now
+
         if has_streams or self._policy.permit_without_stream:
             interval = self._policy.min_ping_interval_s
         else:
             interval = _MIN_PING_INTERVAL_WITHOUT_STREAM_S
+
         if sent_data:
             self._strikes = 0
         elif now - previous < interval:
@@ -126,12 +133,14 @@ class KeepaliveMonitor:
 
     def acknowledge_ping(self, payload: bytes, *, after_data: bool) -> None:
         """Acknowledge a ping: shortly if it is the first since the server sent data, otherwise immediately."""
-        delay = after_data and not self._acknowledgement
+        may_delay = after_data and not self._acknowledgement
         self._acknowledgement += frames.frame(frames.PING, frames.ACK, 0, payload)
-        if delay:
+
+        if may_delay:
+            # From `acknowledge_at`, it is sent with any other output. The timer sends it if there is none.
             self.acknowledge_at = self.last_activity + _MIN_ACKNOWLEDGEMENT_DELAY_S
-            latest = self._policy.max_acknowledgement_delay_s
-            self._acknowledgement_timer = self._loop.call_later(latest, self._acknowledge)
+            max_delay = self._policy.max_acknowledgement_delay_s
+            self._acknowledgement_timer = self._loop.call_later(max_delay, self._acknowledge)
         else:
             self._acknowledge()
 
@@ -139,8 +148,11 @@ class KeepaliveMonitor:
         """Return the delayed acknowledgement, which the caller must send."""
         if self._acknowledgement_timer is not None:
             self._acknowledgement_timer.cancel()
-        acknowledgement, self._acknowledgement = self._acknowledgement, b""
-        self.acknowledge_at, self._acknowledgement_timer = math.inf, None
+
+        acknowledgement = self._acknowledgement
+        self._acknowledgement = b""
+        self.acknowledge_at = math.inf
+        self._acknowledgement_timer = None
         return acknowledgement
 
     def _acknowledge(self) -> None:
@@ -152,13 +164,16 @@ class KeepaliveMonitor:
         self._timer = timer
 
     def _check_activity(self) -> None:
+        """Ping the client if it has been silent for too long, and otherwise check again later."""
         if self._loop.time() - self.last_activity < self._policy.ping_after_s:
             self.schedule_ping()
             return
+
         self._write(_KEEPALIVE_PING)
         self._set_timer(self._loop.call_later(self._policy.ping_timeout_s, self._check_answer, self.last_activity))
 
     def _check_answer(self, last_activity: float) -> None:
+        """Abort the connection if the client has been silent since the ping. Any activity counts as a response."""
         if self.last_activity == last_activity:
             self._abort()
         else:

@@ -10,6 +10,7 @@ STREAM_WINDOW = 1 << 20
 CONNECTION_WINDOW = 1 << 30
 """Receive window of a connection. It is large enough that only stream windows ever limit a client; otherwise one stream
 whose requests are not read would block the others."""
+
 DRAIN_PING = b"draining"
 """Sent after GOAWAY. Its acknowledgement shows that all requests sent before the client saw the GOAWAY have arrived."""
 

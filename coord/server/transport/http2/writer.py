@@ -37,8 +37,19 @@ class FrameWriter:
     """
 
     __slots__ = (
-        *("_backlog_responses", "_blocked", "_ready", "_response_sent", "_schedule", "_write"),
-        *("backlog", "congested", "initial_window", "paused", "payload_max", "sent_data", "window"),
+        "_backlog_responses",
+        "_blocked",
+        "_ready",
+        "_response_sent",
+        "_schedule",
+        "_write",
+        "backlog",
+        "congested",
+        "initial_window",
+        "paused",
+        "payload_max",
+        "sent_data",
+        "window",
     )
 
     def __init__(
@@ -69,26 +80,35 @@ class FrameWriter:
         """Send a complete response with status OK, and end the stream."""
         size = len(message) + PREFIX_BYTES
         fits = size <= self.window and size <= stream.window_offset + self.initial_window and size <= self.payload_max
-        if fits and not self.paused:
-            self.sent_data = True
-            self.window -= size
-            self._write(frames.answer(stream.stream_id, message))
-            self._response_sent(stream)
+        if not fits or self.paused:
+            self.respond_parts(stream, [message])
             return
-        self.respond_parts(stream, [message])
+
+        self.sent_data = True
+        self.window -= size
+        self._write(frames.answer(stream.stream_id, message))
+        self._response_sent(stream)
 
     def respond_parts(self, stream: Stream, parts: Sequence[bytes]) -> None:
         """Like `respond`, for a message that consists of several byte strings."""
         self.sent_data = True
         self._write(frames.start(stream.stream_id))
-        prefix, first = PREFIX.pack(0, sum(map(len, parts))), parts[0]
-        start = (prefix + first,) if len(first) < frames.PAYLOAD_MAX else (prefix, first)
-        self._queue(stream, (*start, *parts[1:]))
+
+        # Each chunk gets frames of its own. A small first part shares one with the prefix; a large one is not copied.
+        prefix = PREFIX.pack(0, sum(map(len, parts)))
+        first = parts[0]
+        if len(first) < frames.PAYLOAD_MAX:
+            self._queue(stream, (prefix + first, *parts[1:]))
+        else:
+            self._queue(stream, (prefix, *parts))
+
         self.end(stream, frames.end(stream.stream_id, 0, "", started=True))
 
     def room(self, stream: Stream) -> int:
         """Return how many bytes `send` would write immediately, including the prefix of each message."""
-        return 0 if self.paused else min(self.window, stream.window_offset + self.initial_window, _IMMEDIATE_BYTES)
+        if self.paused:
+            return 0
+        return min(self.window, stream.window_offset + self.initial_window, _IMMEDIATE_BYTES)
 
     def send(self, stream: Stream, messages: Sequence[bytes], headers: bytes = b"") -> bool:
         """Send messages on a stream that has no queued data, preceded by a frame with `headers` if given.
@@ -100,15 +120,18 @@ class FrameWriter:
         if len(messages) == 1:
             data = PREFIX.pack(0, len(messages[0])) + messages[0]
         else:
-            data = b"".join([PREFIX.pack(0, len(each)) + each for each in messages])
+            data = b"".join([PREFIX.pack(0, len(message)) + message for message in messages])
+
         size = len(data)
         if size > self.room(stream):
             if headers:
                 self._write(headers)
             self._queue(stream, [data])
             return not stream.unsent
+
         self.window -= size
         stream.window_offset -= size
+
         output = headers
         while len(data) > self.payload_max:
             output += frames.frame(DATA, 0, stream.stream_id, data[: self.payload_max])
@@ -120,7 +143,7 @@ class FrameWriter:
         """End a stream with this frame, after its queued data."""
         if stream.unsent:
             stream.last_frame = last_frame
-            self._count_backlog(1, sum(map(len, stream.unsent)))
+            self._count_backlog(responses=1, size=sum(map(len, stream.unsent)))
         else:
             self._write(last_frame)
             self._response_sent(stream)
@@ -141,15 +164,18 @@ class FrameWriter:
         """Drop the queued data of a cancelled stream."""
         if not stream.unsent:
             return
+
         if stream.last_frame is not None:
-            self._count_backlog(-1, -sum(map(len, stream.unsent)))
+            self._count_backlog(responses=-1, size=-sum(map(len, stream.unsent)))
         stream.unsent = None
         self._blocked.pop(stream, None)
         self._ready.pop(stream, None)
 
     def close(self) -> None:
         """Mark the connection as closed and ignore all further sends."""
-        self._write = self._response_sent = self._schedule = ignore
+        self._write = ignore
+        self._response_sent = ignore
+        self._schedule = ignore
         self._ready.clear()
         self._blocked.clear()
 
@@ -176,6 +202,7 @@ class FrameWriter:
         stream.window_offset += increment
         if stream.window_offset + self.initial_window > WINDOW_MAX:
             raise OverflowError
+
         if stream in self._blocked:
             del self._blocked[stream]
             self._ready[stream] = None
@@ -190,12 +217,16 @@ class FrameWriter:
 
     def send_queued(self) -> None:
         """Send queued data as far as the windows allow, up to a per-call limit."""
-        ready, window_at_limit, frames_left = self._ready, self.window - _SEND_BYTES, _SEND_FRAMES
+        ready = self._ready
+        window_at_limit = self.window - _SEND_BYTES
+        frames_left = _SEND_FRAMES
+
         while ready and self.window > 0 and not self.paused:
             if self.window < window_at_limit or not frames_left:
                 self._schedule()
                 return
             frames_left -= 1
+
             stream, _ = ready.popitem(last=False)
             window = min(stream.window_offset + self.initial_window, self.window, self.payload_max)
             if window > 0 and stream.unsent:
@@ -204,20 +235,26 @@ class FrameWriter:
                 self._blocked[stream] = None
 
     def _send_part(self, stream: Stream, unsent: deque[memoryview], window: int) -> None:
+        """Send one frame of at most `window` bytes, and requeue the stream unless that was all of its data."""
         self.sent_data = True
         part = unsent.popleft()
         if len(part) > window:
             unsent.appendleft(part[window:])
             part = part[:window]
+
         self.window -= len(part)
         stream.window_offset -= len(part)
         if stream.last_frame is not None:
-            self._count_backlog(0 if unsent else -1, -len(part))
+            finished_responses = 0 if unsent else 1
+            self._count_backlog(responses=-finished_responses, size=-len(part))
         self._write(frames.frame(DATA, 0, stream.stream_id, part))
+
         if unsent:
             self._ready[stream] = None
             return
-        on_sent, stream.on_sent = stream.on_sent, None
+
+        on_sent = stream.on_sent
+        stream.on_sent = None
         if stream.last_frame is not None:
             self._write(stream.last_frame)
             self._response_sent(stream)
@@ -225,11 +262,12 @@ class FrameWriter:
             on_sent()
 
     def _count_backlog(self, responses: int, size: int) -> None:
+        """Add to the number and the size of the complete responses that are queued, and update `congested`."""
         self._backlog_responses += responses
         self.backlog += size
-        self.congested = self._backlog_responses > 1 and (
-            self.backlog >= _BACKLOG_BYTES or self._backlog_responses > _BACKLOG_RESPONSES
-        )
+
+        over_limit = self.backlog >= _BACKLOG_BYTES or self._backlog_responses > _BACKLOG_RESPONSES
+        self.congested = over_limit and self._backlog_responses > 1
 
     def _queue(self, stream: Stream, parts: Sequence[bytes]) -> None:
         stream.unsent = deque(memoryview(part) for part in parts if part)
