@@ -16,21 +16,28 @@ from coord.server.raft.messages import Kind, Message
 def encode_message(message: Message) -> bytes:
     """Return the frame for a message."""
     wire = Wire()
-    wire.kind, wire.to, wire.sender, wire.term = message.kind, message.to, message.sender, message.term
-    wire.log_term, wire.index, wire.commit = message.log_term, message.index, message.commit
+    wire.kind = message.kind
+    wire.to = message.to
+    wire.sender = message.sender
+    wire.term = message.term
+    wire.log_term = message.log_term
+    wire.index = message.index
+    wire.commit = message.commit
+
+    # In most messages these fields have their defaults, which need no assignment.
     if message.reject:
         wire.reject = True
     if message.hint:
         wire.hint = message.hint
     if message.context:
         wire.context = message.context
+
     for entry in message.entries:
         wire.entries.add(term=entry.term, index=entry.index, kind=entry.kind, data=entry.data)
     if message.snapshot is not None:
-        mark = message.snapshot
-        wire.snapshot.CopyFrom(
-            Mark(index=mark.index, term=mark.term, conf=Conf(voters=mark.conf.voters, learners=mark.conf.learners))
-        )
+        snapshot = message.snapshot
+        conf = Conf(voters=snapshot.conf.voters, learners=snapshot.conf.learners)
+        wire.snapshot.CopyFrom(Mark(index=snapshot.index, term=snapshot.term, conf=conf))
     return frame(wire.SerializeToString())
 
 
@@ -49,6 +56,10 @@ def decode_message(payload: bytes) -> Message:
         raise Refused(Status(statuses.INVALID_ARGUMENT, "malformed message")) from None
     if wire.kind not in _KINDS:
         raise Refused(Status(statuses.INVALID_ARGUMENT, f"message of unknown kind {wire.kind}"))
+
+    # No keywords here, because they would slow down every message and entry.
+    entries = [Entry(entry.term, entry.index, entry.kind, entry.data) for entry in wire.entries[:]]
+    snapshot = _decode_snapshot(wire.snapshot) if wire.HasField("snapshot") else None
     return Message(
         _KINDS[wire.kind],
         wire.to,
@@ -59,11 +70,12 @@ def decode_message(payload: bytes) -> Message:
         wire.commit,
         wire.reject,
         wire.hint,
-        [Entry(each.term, each.index, each.kind, each.data) for each in wire.entries[:]],
-        _mark(wire.snapshot) if wire.HasField("snapshot") else None,
+        entries,
+        snapshot,
         wire.context,
     )
 
 
-def _mark(wire: Mark) -> SnapshotMetadata:
-    return SnapshotMetadata(wire.index, wire.term, ConfState(tuple(wire.conf.voters), tuple(wire.conf.learners)))
+def _decode_snapshot(wire: Mark) -> SnapshotMetadata:
+    conf = ConfState(voters=tuple(wire.conf.voters), learners=tuple(wire.conf.learners))
+    return SnapshotMetadata(index=wire.index, term=wire.term, conf=conf)

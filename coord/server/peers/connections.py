@@ -70,8 +70,12 @@ class OutgoingConnection:
         """Try `urls` in turn. `broken` is called when a connection closes or an attempt fails."""
         self.url = urls[0]
         self.connected_at: float | None = None
-        self._urls, self._path, self._certificates = urls, path, certificates
-        self._headers, self._opened, self._broken = headers, opened, broken
+        self._urls = urls
+        self._path = path
+        self._certificates = certificates
+        self._headers = headers
+        self._opened = opened
+        self._broken = broken
         self._transport: asyncio.WriteTransport | None = None
         self._task = asyncio.create_task(self._run(), name=f"to {self.url}{path}")
 
@@ -89,7 +93,10 @@ class OutgoingConnection:
         await asyncio.wait((self._task,))
 
     async def _run(self) -> None:
-        clock, delay, attempts = asyncio.get_running_loop().time, _MIN_RETRY_SECONDS, 0
+        """Connect again and again, each time to the next URL, and back off while the attempts fail."""
+        clock = asyncio.get_running_loop().time
+        delay = _MIN_RETRY_SECONDS
+        attempts = 0
         while True:
             try:
                 await self._connect_and_serve()
@@ -97,22 +104,30 @@ class OutgoingConnection:
                 # Retry quickly after losing a connection: a refused connection then shows that the member's process has
                 # died.
                 worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
-                delay = _MIN_RETRY_SECONDS if worked else min(_MAX_RETRY_SECONDS, _RETRY_FACTOR * delay)
+                if worked:
+                    delay = _MIN_RETRY_SECONDS
+                else:
+                    delay = min(_MAX_RETRY_SECONDS, _RETRY_FACTOR * delay)
                 self.connected_at = None
                 self._broken(error)
+
             attempts += 1
             self.url = self._urls[attempts % len(self._urls)]
             await asyncio.sleep(delay)
 
     async def _connect_and_serve(self) -> None:
+        """Connect, and respond to pings until the connection fails. Always ends with an exception."""
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(_CONNECT_SECONDS):
             reader, writer = await self._connect()
+
         try:
             async with asyncio.timeout(_CONNECT_SECONDS):
                 await _read_response(reader)
-            self._transport, self.connected_at = writer.transport, loop.time()
+            self._transport = writer.transport
+            self.connected_at = loop.time()
             self._opened()
+
             while True:
                 async with asyncio.timeout(MISSED_PINGS * PING_SECONDS):
                     if not await reader.read(MISSED_PINGS):
@@ -123,9 +138,11 @@ class OutgoingConnection:
             writer.transport.abort()
 
     async def _connect(self) -> addresses.Streams:
+        """Connect to `url`, and send the Upgrade request."""
         url = parse_url(self.url)
         tls = self._certificates.dial_options(url, "http/1.1") if url.secure else {}
         reader, writer = await addresses.connect(url, **tls)
+
         host = "localhost" if url.is_unix else url.grpc_address
         headers = (("Host", host), ("Connection", "Upgrade"), ("Upgrade", UPGRADE), *self._headers())
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
@@ -134,10 +151,17 @@ class OutgoingConnection:
 
 
 async def _read_response(reader: asyncio.StreamReader) -> None:
+    """Read the response to the Upgrade request.
+
+    Raises:
+        Rejected: The member rejected the request. The first line of the body is its reason.
+        ConnectionError: There was no valid response.
+    """
     try:
         head = await reader.readuntil(b"\r\n\r\n")
         if not head.startswith(b"HTTP/1.1 101 "):
-            raise Rejected((await reader.readuntil(b"\n")).decode(errors="replace").strip())
+            reason = await reader.readuntil(b"\n")
+            raise Rejected(reason.decode(errors="replace").strip())
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionResetError) as error:
         raise ConnectionError(_NO_RESPONSE) from error
 
@@ -162,6 +186,7 @@ class IncomingConnection:
             Exception: Any exception raised by `receive`.
         """
         await self._exchange.upgrade(UPGRADE, self._data_received)
+
         try:
             while self._missed_pings < MISSED_PINGS and not self._failure.done():
                 self._missed_pings += 1
@@ -173,21 +198,29 @@ class IncomingConnection:
                 self._failure.result()
 
     def _data_received(self, data: bytes) -> None:
+        """Pass the complete frames to `receive`, and keep the rest in the buffer."""
         if self._failure.done():
             return
+
         self._missed_pings = 0
-        buffer, payloads, start = self._buffer, [], 0
+        buffer = self._buffer
         buffer += data
+
+        payloads = []
+        start = 0
         try:
-            while (body := start + _LENGTH.size) <= len(buffer):
+            while (payload_start := start + _LENGTH.size) <= len(buffer):
                 (size,) = _LENGTH.unpack_from(buffer, start)
                 if size > self._max_frame_bytes:
                     raise Refused(Status(RESOURCE_EXHAUSTED, f"a message of {size} bytes is too large"))
-                if body + size > len(buffer):
+
+                end = payload_start + size
+                if end > len(buffer):
                     break
-                start = body + size
-                if size:
-                    payloads.append(bytes(buffer[body:start]))
+                if size:  # an empty frame responds to a ping
+                    payloads.append(bytes(buffer[payload_start:end]))
+                start = end
+
             del buffer[:start]
             if start:  # also for a mere ping: a learner may send nothing else, and must still learn of its removal
                 self._receive(payloads)

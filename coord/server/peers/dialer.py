@@ -74,9 +74,10 @@ class Dialer:
         """
         async with self.open(url) as channel:
             with as_refusal():
-                return await call_unary(channel, method, request, timeout, metadata)
+                return await call_unary(channel, method, request, timeout=timeout, metadata=metadata)
 
     def _report(self, url: str, problem: str) -> None:
+        """Log why a TLS connection failed, unless it is the same reason as last time."""
         if problem and problem != self._problems.get(url):
             _log.warning("cannot connect", url=url, error=problem)
         self._problems[url] = problem
@@ -101,7 +102,8 @@ def as_refusal(closed: Status = NO_LEADER) -> Iterator[None]:
     try:
         yield
     except grpc.aio.AioRpcError as error:
-        raise Refused(Status(int(error.code().value[0]), error.details() or "")) from error
+        code, _ = error.code().value
+        raise Refused(Status(int(code), error.details() or "")) from error
     except asyncio.CancelledError:
         # grpcio also cancels calls when their channel is closed. In that case the caller was not cancelled, so it needs
         # an error.

@@ -14,6 +14,7 @@ import asyncio
 import hashlib
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from http import HTTPStatus
 from itertools import cycle
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -65,6 +66,7 @@ async def discover_cluster(config: ServerConfig) -> None:
     discovery = config.discovery
     if not discovery.enabled or config.join or config.started_before:
         return
+
     own = tuple(sorted(config.initial_advertise_peer_urls))
     if discovery.domain:
         founders = await find_founders(config)
@@ -74,13 +76,19 @@ async def discover_cluster(config: ServerConfig) -> None:
     else:
         # Do not use the whole URL: servers may contact different members of the service but need the same token.
         config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
-        entry = _entry_key(own, config.initial_cluster_token), _listed(config.name, own)
+        entry = (_entry_key(own, config.initial_cluster_token), _listed(config.name, own))
         founders = await find_founders(config, entry)
+
     if own not in founders:
         listed = ", ".join(urls[0] for urls in founders)
         raise ClusterFull(f"discovery: cluster is full: {own[0]} is not among {listed}")
+
     # The others publish their names when they start. Until then, their URLs serve as unique placeholders.
-    config.initial_cluster = ",".join(_listed(config.name if urls == own else urls[0], urls) for urls in founders)
+    members = []
+    for urls in founders:
+        name = config.name if urls == own else urls[0]
+        members.append(_listed(name, urls))
+    config.initial_cluster = ",".join(members)
     config.initial_advertise_peer_urls = own
     _log.info("found all needed peers", peers=[url for urls in founders for url in urls])
 
@@ -94,6 +102,7 @@ async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = No
     discovery = config.discovery
     if discovery.domain:
         return await keep_trying(lambda: _founders_in_dns(discovery))
+
     service = _V2Service(discovery) if discovery.url else _V3Service(discovery)
     return await keep_trying(lambda: _founders_in_service(service, entry))
 
@@ -118,6 +127,7 @@ def _entry_key(urls: PeerUrls, token: str) -> str:
 
 
 def _listed(name: str, urls: PeerUrls) -> str:
+    """Return one member in the syntax of --initial-cluster."""
     return ",".join(f"{name}={url}" for url in urls)
 
 
@@ -125,8 +135,14 @@ def _listed(name: str, urls: PeerUrls) -> str:
 
 
 async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[str, str] | None) -> list[PeerUrls]:
+    """Register `entry` if it is given and there is room, and return the founders.
+
+    Raises:
+        NotYet: Too few servers have registered, or the service is unavailable.
+    """
     size = _parse_size(await service.size())
     entries = await service.entries()
+
     if entry is not None:
         own_id, value = entry
         if own_id not in entries and len(entries) < size:
@@ -134,9 +150,14 @@ async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[st
             entries = await service.entries()  # other servers may have registered first
         if entries.get(own_id, value) != value:
             raise DiscoveryError(f"discovery: found duplicate id: {entries[own_id]} has the same peer URLs")
+
     if len(entries) < size:
         raise NotYet(f"{len(entries)} of {size} members have registered")
-    return [tuple(sorted(urls)) for value in list(entries.values())[:size] for urls in parse_members(value).values()]
+
+    founders = []
+    for value in list(entries.values())[:size]:
+        founders += [tuple(sorted(urls)) for urls in parse_members(value).values()]
+    return founders
 
 
 def _parse_size(text: str | None) -> int:
@@ -155,11 +176,13 @@ class _V2Service:
 
     async def size(self) -> str | None:
         """Return the size of the cluster; None if the token does not exist."""
-        return (await request_v2(self._discovery, "GET", f"/{SIZE}", quorum="true")).get("value")
+        node = await request_v2(self._discovery, "GET", f"/{SIZE}", quorum="true")
+        return node.get("value")
 
     async def entries(self) -> dict[str, str]:
         """Return ``name=url,…`` by member ID, in registration order."""
-        nodes = (await request_v2(self._discovery, "GET", "", quorum="true")).get("nodes", [])
+        directory = await request_v2(self._discovery, "GET", "", quorum="true")
+        nodes = directory.get("nodes", [])
         nodes.sort(key=lambda node: node["createdIndex"])
         return {node["key"].rpartition("/")[2]: node["value"] for node in nodes if "value" in node}
 
@@ -189,12 +212,15 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
         raise NotYet(f"the discovery service is not responding: {str(error) or type(error).__name__}") from error
     except (httpx2.InvalidURL, ValueError) as error:
         raise DiscoveryError(f"discovery: invalid URL: {error}") from error
+
     problem = f"the discovery service returned {response.status_code}: {response.text[:200].strip()}"
     if response.is_server_error:
         raise NotYet(problem)
     try:
         document = response.json()
-        return {} if response.status_code in (404, 412) else dict(document["node"])
+        if response.status_code in (HTTPStatus.NOT_FOUND, HTTPStatus.PRECONDITION_FAILED):
+            return {}
+        return dict(document["node"])
     except (ValueError, KeyError, TypeError):
         raise DiscoveryError(problem) from None
 
@@ -213,12 +239,16 @@ class _V3Service:
         self._metadata: list[tuple[str, str]] = []
 
     async def size(self) -> str | None:
-        found = await self._call(methods.KV_RANGE, key=self._prefix + SIZE.encode())
-        return found.kvs[0].value.decode(errors="replace") if found.kvs else None
+        response = await self._call(methods.KV_RANGE, key=self._prefix + SIZE.encode())
+        if not response.kvs:
+            return None
+        return str(response.kvs[0].value.decode(errors="replace"))
 
     async def entries(self) -> dict[str, str]:
-        found = await self._call(methods.KV_RANGE, key=self._prefix + b"members/", range_end=self._prefix + b"members0")
-        ordered = sorted(found.kvs, key=lambda pair: pair.create_revision)
+        start = self._prefix + b"members/"
+        end = self._prefix + b"members0"  # "0" follows "/"
+        response = await self._call(methods.KV_RANGE, key=start, range_end=end)
+        ordered = sorted(response.kvs, key=lambda pair: pair.create_revision)
         return {pair.key.decode().rpartition("/")[2]: pair.value.decode() for pair in ordered}
 
     async def register(self, member: str, value: str) -> None:
@@ -228,36 +258,51 @@ class _V3Service:
         await self._call(methods.KV_TXN, compare=[missing], success=[put])
 
     async def _call(self, method: methods.Method, **fields: Any) -> Any:
+        """Log in if needed, and call the current endpoint. After a failure, the next call tries the next endpoint."""
         try:
-            if (login := self._discovery.login) and not self._metadata:
+            login = self._discovery.login
+            if login and not self._metadata:
                 await self._log_in(*login)
             return await self._send(method, **fields)
         except Refused as error:
             problem = f"the discovery service at {self._url}: {error.status.text}"
-            self._url, self._metadata = next(self._urls), []
-            raise (DiscoveryError if error.status.code in self._REFUSALS else NotYet)(problem) from error
+            self._url = next(self._urls)
+            self._metadata = []
+            if error.status.code in self._REFUSALS:
+                raise DiscoveryError(problem) from error
+            raise NotYet(problem) from error
 
     async def _log_in(self, user: str, password: str) -> None:
         try:
-            answer = await self._send(methods.AUTHENTICATE, name=user, password=password)
+            response = await self._send(methods.AUTHENTICATE, name=user, password=password)
         except Refused as error:
             if error.status.text != AUTH_NOT_ENABLED.text:
                 raise
         else:
-            self._metadata = [("token", answer.token)]
+            self._metadata = [("token", response.token)]
 
     async def _send(self, method: methods.Method, **fields: Any) -> Any:
         request = method.request(**fields)
-        return await self._dialer.call(self._url, method, request, self._discovery.timeout_s, self._metadata)
+        timeout = self._discovery.timeout_s
+        return await self._dialer.call(self._url, method, request, timeout=timeout, metadata=self._metadata)
 
 
 # --- DNS
 
 
 async def _founders_in_dns(discovery: Discovery) -> list[PeerUrls]:
-    rest = f"-{discovery.suffix}._tcp.{discovery.domain}" if discovery.suffix else f"._tcp.{discovery.domain}"
-    names = {"https": f"_etcd-server-ssl{rest}", "http": f"_etcd-server{rest}"}
-    urls = [f"{scheme}://{target}" for scheme, name in names.items() for target in await _srv_targets(discovery, name)]
+    """Return the founders that the SRV records list, each with one URL."""
+    suffix = f"-{discovery.suffix}" if discovery.suffix else ""
+    names = {
+        "https": f"_etcd-server-ssl{suffix}._tcp.{discovery.domain}",
+        "http": f"_etcd-server{suffix}._tcp.{discovery.domain}",
+    }
+
+    urls = []
+    for scheme, name in names.items():
+        targets = await _srv_targets(discovery, name)
+        urls += [f"{scheme}://{target}" for target in targets]
+
     if not urls:
         raise NotYet(f"there are no SRV records for {' or '.join(names.values())}")
     if len({urlsplit(url).netloc for url in urls}) < len(set(urls)):
@@ -276,7 +321,8 @@ async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
         resolver = Resolver(configure=not discovery.resolver)
         if discovery.resolver:
             server = parse_url(f"http://{discovery.resolver}")
-            resolver.port, resolver.nameservers = server.port, [server.host]
+            resolver.port = server.port
+            resolver.nameservers = [server.host]
         records: Any = await resolver.resolve(name, "SRV", search=True, lifetime=discovery.timeout_s)
     except (NXDOMAIN, NoAnswer):
         return []
@@ -290,27 +336,36 @@ async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
 
     Records have host names, but a server may advertise its IP address.
     """
-    own_addresses = {address: url for url in own for address in await _addresses(url)}
+    own_urls = {}  # by socket address
+    for url in own:
+        for address in await _addresses(url):
+            own_urls[address] = url
+
     unresolved = None
     for founder in founders:
+        record_url = founder[0]
         try:
-            for address in own_addresses.keys() & await _addresses(founder[0]):
-                if parse_url(own_addresses[address]).secure != parse_url(founder[0]).secure:
-                    raise DiscoveryError(
-                        f"the SRV record {founder[0]} has a different scheme than {own_addresses[address]}"
-                    )
-                return founder
+            shared = own_urls.keys() & await _addresses(record_url)
         except NotYet as error:
             unresolved = error
+            continue
+
+        if shared:
+            own_url = own_urls[next(iter(shared))]
+            if parse_url(own_url).secure != parse_url(record_url).secure:
+                raise DiscoveryError(f"the SRV record {record_url} has a different scheme than {own_url}")
+            return founder
+
     if unresolved is not None:
         raise unresolved  # the name may be this server's, which must then not fall back to proxy mode
     return own
 
 
 async def _addresses(url: str) -> set[object]:
+    """Return the socket addresses that a URL resolves to."""
     parsed = parse_url(url)
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(parsed.host, parsed.port, type=socket.SOCK_STREAM)
+        records = await asyncio.get_running_loop().getaddrinfo(parsed.host, parsed.port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise NotYet(f"cannot resolve {parsed.host}: {error}") from error
-    return {address for *_, address in found}
+    return {address for *_, address in records}

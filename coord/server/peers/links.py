@@ -73,20 +73,29 @@ class Peers:
 
     def set_members(self, members: Mapping[int, Sequence[str]]) -> None:
         """Connect to exactly these members at these URLs, skipping the local member."""
-        wanted = {
-            member: tuple(urls) for member, urls in members.items() if member != self._identity.member_id and urls
-        }
-        for member in [one for one, peer in self._peers.items() if wanted.get(one) != peer.urls]:
+        wanted = {}
+        for member, urls in members.items():
+            if urls and member != self._identity.member_id:
+                wanted[member] = tuple(urls)
+
+        # Disconnect from members that have left or moved.
+        outdated = [member for member, peer in self._peers.items() if wanted.get(member) != peer.urls]
+        for member in outdated:
             task = asyncio.ensure_future(self._peers.pop(member).stop())
             self._stopping.add(task)
             task.add_done_callback(self._stopping.discard)
-        about = (DATA_VERSION_KEY, str(DATA_VERSION)), (URLS_KEY, " ".join(map(quote, self.own_urls)))
+
+        # Connect to the new ones. The others get new metadata, because this member's own URLs may have changed.
+        introduction = (
+            (DATA_VERSION_KEY, str(DATA_VERSION)),
+            (URLS_KEY, " ".join(map(quote, self.own_urls))),
+        )
         for member, urls in wanted.items():
-            metadata = (*handshake(self._identity, member), *about)
+            metadata = (*handshake(self._identity, member), *introduction)
             if member in self._peers:
                 self._peers[member].metadata = metadata
             else:
-                self._peers[member] = Peer(member, urls, self._dialer, metadata, self._events)
+                self._peers[member] = Peer(member, urls, dialer=self._dialer, metadata=metadata, events=self._events)
 
     def connected(self, member: int, seconds: float = 0) -> bool:
         """Return whether the member has been connected for the given number of seconds."""
@@ -99,9 +108,14 @@ class Peers:
         for message in messages:
             peer = self._peers.get(message.to)
             if peer is not None:
-                batches.setdefault(peer.bulk if message.kind in _BULK_KINDS else peer.urgent, []).append(message)
+                connection = peer.bulk if message.kind in _BULK_KINDS else peer.urgent
+                batches.setdefault(connection, []).append(message)
+
         for connection, batch in batches.items():
-            if connection.connected_at is None or not connection.write(b"".join(map(encode_message, batch))):
+            written = False
+            if connection.connected_at is not None:
+                written = connection.write(b"".join(map(encode_message, batch)))
+            if not written:
                 for message in batch:
                     self._events.dropped(message)
 
@@ -113,7 +127,8 @@ class Peers:
         """
         peer = self._peer(member)
         with as_refusal():
-            return await call_unary(peer.channel(peer.urgent), method, request, timeout, peer.metadata)
+            channel = peer.channel(peer.urgent)
+            return await call_unary(channel, method, request, timeout=timeout, metadata=peer.metadata)
 
     async def fetch_state(self, member: int, request: StateRequest) -> AsyncIterator[StateResponse]:
         """Fetch another member's state in chunks.
@@ -122,10 +137,10 @@ class Peers:
             Refused: The member rejected the call, or the connection broke.
         """
         peer = self._peer(member)
-        start = peer.channel(peer.bulk).unary_stream(
-            STATE.path, StateRequest.SerializeToString, StateResponse.FromString
-        )
+        channel = peer.channel(peer.bulk)
+        start = channel.unary_stream(STATE.path, StateRequest.SerializeToString, StateResponse.FromString)
         call = start(request, metadata=peer.metadata)
+
         try:
             with as_refusal():
                 async for part in call:
@@ -140,7 +155,8 @@ class Peers:
 
     async def stop(self) -> None:
         """Close all connections."""
-        peers, self._peers = list(self._peers.values()), {}
+        peers = list(self._peers.values())
+        self._peers = {}
         await asyncio.gather(*(peer.stop() for peer in peers), *self._stopping)
 
 
@@ -181,9 +197,17 @@ class Peer:
         self._reachable_timer: asyncio.TimerHandle | None = None
         self._channels: dict[OutgoingConnection, Any] = {}  # gRPC channels to the URLs that these connections use
         self._closing: set[asyncio.Task[None]] = set()
-        self.urgent, self.bulk = (
-            OutgoingConnection(urls, path, dialer.certificates, lambda: self.metadata, self._opened, self._broken)
-            for path in (URGENT_PATH, BULK_PATH)
+        self.urgent = self._connect(urls, URGENT_PATH)
+        self.bulk = self._connect(urls, BULK_PATH)
+
+    def _connect(self, urls: Sequence[str], path: str) -> OutgoingConnection:
+        return OutgoingConnection(
+            urls,
+            path,
+            self._dialer.certificates,
+            headers=lambda: self.metadata,
+            opened=self._opened,
+            broken=self._broken,
         )
 
     def connected(self, seconds: float = 0) -> bool:
@@ -195,7 +219,7 @@ class Peer:
         """Close the connections."""
         self._cancel_reachable_timer()
         await asyncio.gather(self.urgent.stop(), self.bulk.stop())
-        await asyncio.gather(*(each.close() for each in self._channels.values()), *self._closing)
+        await asyncio.gather(*(channel.close() for channel in self._channels.values()), *self._closing)
 
     def channel(self, connection: OutgoingConnection) -> Any:
         """Return the gRPC channel to the URL that `connection` uses."""
@@ -203,11 +227,13 @@ class Peer:
         if old is not None:
             if connection.connected_at is None or not is_failing(old):
                 return old
+
             # The member has reconnected, possibly at a different URL. The old channel would fail calls until its next
             # attempt.
             task = asyncio.ensure_future(old.close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
+
         self._channels[connection] = self._dialer.open(connection.url)
         return self._channels[connection]
 
@@ -216,7 +242,8 @@ class Peer:
             self._reachable_timer = asyncio.get_running_loop().call_later(REACHABLE_SECONDS, self._reachable_again)
 
     def _reachable_again(self) -> None:
-        self._logged, self._reachable_timer = set(), None
+        self._logged = set()
+        self._reachable_timer = None
         _log.info("a member is reachable again", member=f"{self.member:x}")
 
     def _cancel_reachable_timer(self) -> None:
@@ -225,13 +252,16 @@ class Peer:
             self._reachable_timer = None
 
     def _broken(self, error: Exception) -> None:
+        """Report a broken connection or a failed attempt, and log its reason if that is new."""
         self._cancel_reachable_timer()
         self._events.disconnected(self.member)
+
         reason = str(error) or type(error).__name__
         if isinstance(error, ConnectionRefusedError):
             self._events.refused(self.member)
         elif isinstance(error, Rejected) and reason == REMOVED.text:
             self._events.removed()
+
         if reason not in self._logged and len(self._logged) < _MAX_REASONS:
             self._logged.add(reason)
             _log.warning("a member is unreachable", member=f"{self.member:x}", urls=self.urls, error=reason)

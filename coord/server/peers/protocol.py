@@ -18,7 +18,8 @@ from coord.server.peers.identity import MemberIdentity
 
 _SERVICE: Final = "/coord.peer.Peer"
 
-URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
+URGENT_PATH: Final = "/raft/urgent"
+BULK_PATH: Final = "/raft/bulk"
 
 LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
 LEASE_TIME_TO_LIVE: Final = Method(
@@ -39,15 +40,14 @@ PROTOCOL_VERSION: Final = "2"
 REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
 """Returned to a removed member, which may not know of its removal yet. The member stops when it receives this."""
 
-CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
-    "coord-cluster-id",
-    "coord-member-from",
-    "coord-member-to",
-    "coord-peer-version",
-)
+# Keys of the metadata with which a member introduces itself.
+CLUSTER_KEY: Final = "coord-cluster-id"
+SENDER_KEY: Final = "coord-member-from"
+_RECIPIENT_KEY: Final = "coord-member-to"
+VERSION_KEY: Final = "coord-peer-version"
+DATA_VERSION_KEY: Final = "coord-data-version"
+URLS_KEY: Final = "coord-peer-urls"
 
-
-DATA_VERSION_KEY, URLS_KEY = "coord-data-version", "coord-peer-urls"
 _MAX_URLS: Final = 8
 
 
@@ -82,12 +82,17 @@ class Introduction:
         Raises:
             Refused: The ID or the version is not a number.
         """
+        quoted_urls = str(metadata.get(URLS_KEY, "")).split()
         urls = []
-        for word in str(metadata.get(URLS_KEY, "")).split()[:_MAX_URLS]:
+        for quoted in quoted_urls[:_MAX_URLS]:
             with suppress(ValueError):  # one bad URL in the membership must not lock a member out
-                parse_url(url := unquote(word))
+                url = unquote(quoted)
+                parse_url(url)
                 urls.append(url)
+
         try:
-            return cls(int(metadata.get(SENDER_KEY, ""), 16), int(metadata.get(DATA_VERSION_KEY, 1)), tuple(urls))
+            member = int(metadata.get(SENDER_KEY, ""), 16)
+            version = int(metadata.get(DATA_VERSION_KEY, 1))
         except ValueError:
             raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {DATA_VERSION_KEY}")) from None
+        return cls(member=member, version=version, urls=tuple(urls))

@@ -26,7 +26,7 @@ def _ignore(*_: object) -> None:
     pass
 
 
-IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
+IGNORED_EVENTS: Final = PeerEvents(dropped=_ignore, disconnected=_ignore, removed=_ignore, refused=_ignore)
 """No-op callbacks for return routes, so a server at an advertised address cannot declare this member removed."""
 
 
@@ -49,6 +49,7 @@ class Senders:
         streams = self._streams.setdefault(member, [])
         streams.append(sender)
         self._versions[member] = sender.version
+
         try:
             yield
         finally:
@@ -87,25 +88,33 @@ class Senders:
     def _update_route(self, member: int) -> bool:
         """Open or close the return route to a sender. Return whether it has one."""
         needed = member in self._streams and not self._peers.connected(member, REACHABLE_SECONDS)
-        if needed or member in self._routes:
-            self._set_route(member, self._supplied_urls(member) if needed else [])
+        if needed:
+            self._set_route(member, self._supplied_urls(member))
+        elif member in self._routes:
+            self._set_route(member, [])
         return member in self._routes
 
     def _supplied_urls(self, member: int) -> list[str]:
+        """Return the URLs that a sender advertises, except those that the membership already has for it."""
         if self._members.is_removed(member):
             return []
+
+        urls = list(self._streams[member][-1].urls)
         known = self._members.get(member)
+        if known is not None:
+            urls = [url for url in urls if url not in known.peerURLs]
+
         # A sender must not be able to downgrade a TLS cluster to plaintext.
-        schemes = {url.partition(":")[0] for each in self._members.list() for url in each.peerURLs}
-        return [
-            url
-            for url in self._streams[member][-1].urls
-            if (known is None or url not in known.peerURLs) and parse_url(url).scheme in {"https", *schemes}
-        ]
+        schemes = {url.partition(":")[0] for other in self._members.list() for url in other.peerURLs}
+        schemes.add("https")
+        return [url for url in urls if parse_url(url).scheme in schemes]
 
     def _set_route(self, member: int, urls: list[str]) -> None:
+        """Set the URLs of a sender's return route, or close it if there are none."""
         if urls == self._routes.get(member, []):
             return
+
+        # A changed route becomes the newest, and only the newest ones are kept.
         self._routes.pop(member, None)
         if urls:
             self._routes[member] = urls
