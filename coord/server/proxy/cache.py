@@ -22,10 +22,20 @@ RESPONSE_BYTES_MAX = 128 * 1024
 
 _WRITES = (methods.KV_PUT, methods.KV_DELETE_RANGE, methods.KV_TXN)
 _UNKNOWN_EFFECT = (
-    *(methods.KV_COMPACT, methods.LEASE_REVOKE),
-    *(methods.LOCK, methods.UNLOCK, methods.CAMPAIGN, methods.PROCLAIM, methods.RESIGN),
-    *(methods.AUTH_ENABLE, methods.USER_DELETE, methods.USER_CHANGE_PASSWORD, methods.USER_REVOKE_ROLE),
-    *(methods.ROLE_DELETE, methods.ROLE_GRANT_PERMISSION, methods.ROLE_REVOKE_PERMISSION),
+    methods.KV_COMPACT,
+    methods.LEASE_REVOKE,
+    methods.LOCK,
+    methods.UNLOCK,
+    methods.CAMPAIGN,
+    methods.PROCLAIM,
+    methods.RESIGN,
+    methods.AUTH_ENABLE,
+    methods.USER_DELETE,
+    methods.USER_CHANGE_PASSWORD,
+    methods.USER_REVOKE_ROLE,
+    methods.ROLE_DELETE,
+    methods.ROLE_GRANT_PERMISSION,
+    methods.ROLE_REVOKE_PERMISSION,
 )
 
 
@@ -50,12 +60,15 @@ class ReadCache:
     ) -> bytes:
         """Return this caller's cached response, or call `fetch` on a miss."""
         self._expire()
+
         # The entry is created before the response arrives. If a write invalidates it in between, the stale response is
         # not cached.
-        new = _Entry(*_interval(request), self._clock() + self._ttl_s)
+        start, end = _interval(request)
+        new = _Entry(start, end, expires=self._clock() + self._ttl_s)
         entry = self._entries.setdefault((caller, request.SerializeToString()), new)
         if entry.response is not None:
             return entry.response
+
         response = await fetch()
         if len(response) <= RESPONSE_BYTES_MAX:
             entry.response = response
@@ -72,17 +85,27 @@ class ReadCache:
                     self._remove(*_interval(part))
 
     def _remove(self, start: bytes, end: bytes | None) -> None:
+        """Remove the entries whose range overlaps this one."""
         for name, entry in tuple(self._entries.items()):
-            if (end is None or entry.start < end) and (entry.end is None or start < entry.end):
+            starts_before_end = end is None or entry.start < end
+            ends_after_start = entry.end is None or start < entry.end
+            if starts_before_end and ends_after_start:
                 del self._entries[name]
 
     def _expire(self) -> None:
-        entries, now = self._entries, self._clock()
-        while entries and (len(entries) > ENTRIES_MAX or next(iter(entries.values())).expires <= now):
+        """Remove the expired entries, and the oldest ones beyond the limit."""
+        entries = self._entries
+        now = self._clock()
+        while entries:
+            oldest = next(iter(entries.values()))
+            if oldest.expires > now and len(entries) <= ENTRIES_MAX:
+                break
             entries.popitem(last=False)
 
 
 def _interval(request: Any) -> tuple[bytes, bytes | None]:
     """Return the start and end of a request's key range. The end is None if the range is unbounded."""
     end = getattr(request, "range_end", b"") or request.key + b"\0"
-    return request.key, None if end == EVERYTHING else end
+    if end == EVERYTHING:
+        return request.key, None
+    return request.key, end

@@ -68,15 +68,17 @@ class GrpcProxy:
         self._cache = ReadCache(cache_ttl_s)
         self._watches = Watches(partial(self._open_stream, methods.WATCH))
         self._health = Health()
+
         routes = [*map(self._route, (*METHODS.values(), methods.TIMES)), *self._health.routes()]
         # The members log slow calls. Here, every wait for a lock would count as slow.
         self._table = Table(routes, slow_seconds=math.inf)
+
         pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
         self._server = GrpcServer(
             self._table,
             receive_bytes_max=request_bytes_max + GRPC_OVERHEAD_BYTES,
             keepalive=KeepalivePolicy(),
-            http=web_handler(Access((), (), ()), pages.get),
+            http=web_handler(Access(hosts=(), origins=(), own_names=()), pages.get),
         )
 
     async def start(self, url: Url) -> None:
@@ -110,18 +112,22 @@ class GrpcProxy:
         return b"" if method.path.startswith(_WITHOUT_NAMESPACE) else self._namespace
 
     async def _unary(self, method: Method, ctx: Context, request: Any) -> bytes:
+        """Serve a call from the cache or forward it, and return the encoded response."""
         add_prefix(self._prefix(method), request)
         forward = partial(self._forward, method, ctx, request)
         if method is methods.KV_RANGE and request.serializable:
             return await self._cache.read(_caller(ctx), request, forward)
+
         try:
             return await forward()
         finally:
             self._cache.invalidate(method, request)  # a failed write may still have been applied
 
     async def _forward(self, method: Method, ctx: Context, request: Any) -> bytes:
+        """Call a member, and return the encoded response as the client should see it."""
         response = await self._members.call(method, request, _caller(ctx), ctx.remaining)
         remove_prefix(self._prefix(method), response)
+
         if method is methods.MEMBER_LIST and self._advertised is not None:
             for member in response.members:
                 member.clientURLs[:] = [str(self._advertised)]
@@ -138,8 +144,11 @@ class GrpcProxy:
     async def _open_stream(
         self, method: Method, receive: Callable[[], Awaitable[Any]], caller: Metadata
     ) -> AsyncGenerator[Any, None]:
+        """Yield the responses of a stream to a member, translating the keys in both directions."""
+
         async def next_request() -> Any:
-            if (request := await receive()) is not None:
+            request = await receive()
+            if request is not None:
                 add_prefix(self._prefix(method), request)
             return request
 
@@ -167,5 +176,12 @@ def _caller(ctx: Context) -> Metadata:
 
 
 def _health_page(problem: str) -> Page:
-    text = json.dumps({"health": "false" if problem else "true", "reason": problem}, separators=(",", ":"))
-    return 503 if problem else 200, "application/json", text
+    """Return the response to a health check. `problem` is empty if there is none."""
+    if problem:
+        status = 503
+        health = "false"
+    else:
+        status = 200
+        health = "true"
+    text = json.dumps({"health": health, "reason": problem}, separators=(",", ":"))
+    return status, "application/json", text

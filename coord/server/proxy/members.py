@@ -68,6 +68,7 @@ def refuse_loop(via: str | bytes) -> None:
 
 
 def _with_via(metadata: Metadata) -> Metadata:
+    """Return the metadata with this proxy added to its `VIA_KEY`."""
     fields = dict(metadata)
     fields[VIA_KEY] = f"{fields.get(VIA_KEY, '')!s} {_OWN_NAME}".strip()
     return tuple(fields.items())
@@ -106,14 +107,20 @@ class Upstream:
             Refused: The call failed.
         """
         with _as_refusal():
-            return await call_unary(self.channel, method, request, timeout, _with_via(metadata))
+            return await call_unary(self.channel, method, request, timeout=timeout, metadata=_with_via(metadata))
 
     def start_stream(self, method: Method, metadata: Metadata) -> Any:
         """Start a stream, on an additional channel if the others are full."""
         free = [channel for channel, streams in self._streams.items() if len(streams) < _STREAMS_PER_CHANNEL]
-        channel = free[0] if free else self._dialer.open(str(self.url))
+        if free:
+            channel = free[0]
+        else:
+            channel = self._dialer.open(str(self.url))
+
         start = channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
-        call, streams = start(metadata=_with_via(metadata)), self._streams.setdefault(channel, set())
+        call = start(metadata=_with_via(metadata))
+
+        streams = self._streams.setdefault(channel, set())
         streams.add(call)
         call.add_done_callback(streams.discard)
         return call
@@ -122,17 +129,21 @@ class Upstream:
         """Update `healthy`."""
         if is_failing(self.channel):
             await self._reopen()  # to resolve its host name again
+
         problem = ""
         try:
             read = rpc_pb2.RangeRequest(key=b"health", count_only=True)
             await self.call(methods.KV_RANGE, read, (("hasleader", "true"),), _TIMEOUT_S)
         except Refused as refused:
-            problem = "" if refused.status in _LOGIN_NEEDED else refused.status.text
+            if refused.status not in _LOGIN_NEEDED:  # the proxy has no token
+                problem = refused.status.text
+
         if problem and self.healthy is not False:
             _log.warning("member is unhealthy", endpoint=str(self.url), error=problem)
         elif not problem and not self.healthy:
             _log.info("member is healthy", endpoint=str(self.url))
-        self.healthy, self._loops = not problem, problem == _LOOP.text
+        self.healthy = not problem
+        self._loops = problem == _LOOP.text
 
     async def disconnect(self) -> None:
         """Close the member's connections and calls, so that their clients fail over."""
@@ -145,9 +156,11 @@ class Upstream:
         await asyncio.gather(*(channel.close() for channel in self._streams))
 
     async def _reopen(self) -> None:
+        """Replace all channels with one new channel, which ends their calls."""
         self.channel = self._dialer.open(str(self.url))
-        old, self._streams = self._streams, {self.channel: set()}
-        await asyncio.gather(*(channel.close() for channel in old))
+        old_channels = list(self._streams)
+        self._streams = {self.channel: set()}
+        await asyncio.gather(*(channel.close() for channel in old_channels))
 
 
 class Members:
@@ -180,24 +193,35 @@ class Members:
     async def check(self) -> None:
         """Check all members. Disconnect those that keep failing, unless no other member is healthier."""
         await asyncio.gather(*(member.check() for member in self))
+
         for member in tuple(self):
-            member.failures = member.failures + 1 if self.healthy and not member.healthy else 0
+            if self.healthy and not member.healthy:
+                member.failures += 1
+            else:
+                member.failures = 0
             if member.failures == _FAILURES_MAX:
                 await member.disconnect()
 
     async def sync(self) -> None:
         """Sync with the cluster's member list. Configured endpoints are kept, as advertised ones may be unreachable."""
         try:
-            found = await self.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest(), (), _TIMEOUT_S)
-            listed = {parse_url(url) for each in found.members if not each.isLearner for url in each.clientURLs}
+            response = await self.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest(), (), _TIMEOUT_S)
+            voters = [member for member in response.members if not member.isLearner]
+            listed = {parse_url(url) for voter in voters for url in voter.clientURLs}
         except (Refused, ValueError) as error:
             _log.warning("cannot read the member list", error=str(error))
             return
+
+        # Never add the proxy itself, or a plaintext URL if an endpoint was configured with TLS.
         listed = {url for url in listed if not await self.is_proxy(url)}
         needs_tls = any(url.secure for url in self._given)
         wanted = {*self._given, *(url for url in listed if url.secure or not needs_tls)}
-        self._members += [Upstream(url, self._dialer) for url in wanted - {member.url for member in self}]
-        for member in [member for member in self if member.url not in wanted]:
+
+        missing = wanted - {member.url for member in self}
+        self._members += [Upstream(url, self._dialer) for url in missing]
+
+        unwanted = [member for member in self if member.url not in wanted]
+        for member in unwanted:
             self._members.remove(member)
             await member.close()
 
@@ -231,11 +255,16 @@ class Members:
                     yield response
         finally:
             call.cancel()
-            if not sender.cancel() and not sender.cancelled():
-                sender.result()
+            still_sending = sender.cancel()
+            if not still_sending and not sender.cancelled():
+                sender.result()  # raises the error of a request that could not be read
 
     async def _choose(self, refusal: Status) -> Upstream:
-        """Stick to one member while it is healthy, so that serializable reads do not go back in time."""
+        """Return a connected member, preferably a healthy one. Raise `refusal` if none connects in time.
+
+        The sort is stable, so calls stick to one member while it is healthy and serializable reads do not go back in
+        time.
+        """
         for _ in range(round(_TIMEOUT_S / _POLL_S)):
             self._members.sort(key=lambda member: (not member.connected, not member.healthy))
             if self._members[0].connected:
@@ -245,6 +274,7 @@ class Members:
 
 
 async def _send_requests(call: Any, receive: Callable[[], Awaitable[Any]]) -> None:
+    """Send the requests that `receive` returns, and half-close the call after the last one."""
     try:
         # These errors mean that the call has ended. Its reader reports why.
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

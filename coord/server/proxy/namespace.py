@@ -17,6 +17,7 @@ def add_prefix(prefix: bytes, request: Any) -> None:
     """Move the keys of a request into the namespace."""
     if not prefix:
         return
+
     for part in parts(request):
         if getattr(part, "range_end", b""):
             part.key, part.range_end = namespaced(prefix, part.key, part.range_end)
@@ -30,6 +31,7 @@ def remove_prefix(prefix: bytes, response: Any) -> None:
     """Remove the prefix from the keys of a response."""
     if not prefix:
         return
+
     for part in parts(response):
         for field in ("key", "name"):
             if hasattr(part, field):
@@ -42,6 +44,8 @@ def parts(message: Any) -> Iterator[Any]:
     """Yield a message and all messages inside it."""
     yield message
     for field, value in message.ListFields():
-        if field.message_type is not None:
-            for each in [value] if isinstance(value, Message) else value:
-                yield from parts(each)
+        if field.message_type is None:
+            continue
+        children = [value] if isinstance(value, Message) else value
+        for child in children:
+            yield from parts(child)

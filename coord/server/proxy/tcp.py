@@ -32,12 +32,12 @@ class TcpGateway:
             ListenError: The address cannot be bound.
         """
         url, sockets = listeners.listen(url)
-        for each in sockets:
+        for sock in sockets:
             # Connections inherit these options. Keepalive closes connections to vanished clients.
-            each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if not url.is_unix:
-                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._servers.append(await asyncio.start_server(self._accept, sock=each, backlog=socket.SOMAXCONN))
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._servers.append(await asyncio.start_server(self._accept, sock=sock, backlog=socket.SOMAXCONN))
         _log.info("ready to proxy client requests", address=url.grpc_address)
 
     async def stop(self) -> None:
@@ -55,13 +55,18 @@ class TcpGateway:
         task.add_done_callback(lambda _: writer.close())
 
     async def _serve(self, reader: StreamReader, writer: StreamWriter) -> None:
+        """Forward a connection to the first member that accepts it."""
         task = asyncio.current_task()
         assert task is not None
+
         # Unhealthy members are the last resort: they may still serve serializable reads and return useful errors.
-        for member in sorted(self._members, key=lambda member: (not member.healthy, len(member.connections))):
+        candidates = sorted(self._members, key=lambda member: (not member.healthy, len(member.connections)))
+        for member in candidates:
             member.connections.add(task)
             try:
-                if not await self._members.is_proxy(member.url) and await _forward(reader, writer, member):
+                if await self._members.is_proxy(member.url):
+                    continue
+                if await _forward(reader, writer, member):
                     return
             finally:
                 member.connections.discard(task)
@@ -77,6 +82,7 @@ async def _forward(from_client: StreamReader, to_client: StreamWriter, member: U
     except OSError as error:
         _log.debug("cannot connect", endpoint=str(url), error=repr(error))
         return False
+
     with contextlib.closing(to_member):
         sending = asyncio.create_task(_copy(from_client, to_member))
         try:
@@ -87,6 +93,7 @@ async def _forward(from_client: StreamReader, to_client: StreamWriter, member: U
 
 
 async def _copy(reader: StreamReader, writer: StreamWriter) -> None:
+    """Copy one direction of a connection, including its half-close."""
     try:
         await addresses.copy(reader, writer)
         writer.write_eof()

@@ -48,7 +48,8 @@ _STARTING_SECONDS: Final = 1.0
 _STOP_SECONDS: Final = 1.0
 
 _PATHS: Final = ("/v2/", "/version", "/health")
-_VIA: Final = (b"via", f"1.1 coord-{secrets.token_hex(8)}".encode())
+_VIA_VALUE: Final = f"1.1 coord-{secrets.token_hex(8)}".encode()
+_VIA: Final = (b"via", _VIA_VALUE)
 """Marks this process's requests, which may loop back if a member advertises localhost."""
 
 _HOP_HEADERS: Final = (b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"proxy-", b"date")
@@ -67,10 +68,12 @@ async def run_proxy(config: ServerConfig, on_ready: Callable[[], None]) -> None:
     certificates = Certificates(config.client_security, config.tls)
     limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20)  # each watcher needs a connection
     server = GrpcServer(Table([]), receive_bytes_max=0, keepalive=KeepalivePolicy())
+
     async with httpx2.AsyncHTTPTransport(verify=certificates.client_context(), limits=limits) as http:
         cluster = Cluster(config, http)
         proxy = Proxy(config, cluster, http)
         await cluster.connect()
+
         try:
             urls = [server.listen(parse_url(url), certificates, proxy.handle) for url in config.listen_client_urls]
             await server.start()
@@ -111,46 +114,57 @@ class Cluster:
             self._id, self._peer_urls = _load(config.proxy_file)
             _log.info("this server is a proxy; delete its file to find a cluster again", path=str(config.proxy_file))
         elif config.discovery.enabled:
-            self._peer_urls = [url for urls in await find_founders(config) for url in urls]
+            founders = await find_founders(config)
+            self._peer_urls = [url for urls in founders for url in urls]
         else:
-            self._peer_urls = [url for urls in parse_members(config.initial_cluster).values() for url in urls]
+            members = parse_members(config.initial_cluster)
+            self._peer_urls = [url for urls in members.values() for url in urls]
+
         await keep_trying(self._refresh)
 
     async def follow_members(self) -> None:
         """Refresh the member list periodically."""
         while True:
             interval = self._config.proxy_refresh_interval_ms / 1000
-            await asyncio.sleep(interval if self._all_started else min(interval, _STARTING_SECONDS))
+            if not self._all_started:
+                interval = min(interval, _STARTING_SECONDS)
+            await asyncio.sleep(interval)
             await keep_trying(self._refresh)
 
     async def _refresh(self) -> None:
-        found = await self._ask_members()
-        voters = [member for member in found.members if not member.isLearner]
+        """Read the member list, update `endpoints`, and store the peer URLs for the next start."""
+        response = await self._ask_members()
+        voters = [member for member in response.members if not member.isLearner]
         urls = {url for member in voters for url in member.clientURLs if url.startswith("http")}
         if not urls:
             raise NotYet("no member has published an HTTP URL for clients")
         self._all_started = all(member.clientURLs for member in voters)
+
         if urls != set(self.endpoints):
             new = list(urls.difference(self.endpoints))
             random.shuffle(new)  # so that proxies choose different members
             self.endpoints = [url for url in self.endpoints if url in urls] + new
             _log.info("httpproxy: endpoints found", endpoints=self.endpoints)
-        known = found.cluster_id, sorted(url for member in found.members for url in member.peerURLs)
-        if known != (self._id, self._peer_urls):
-            self._id, self._peer_urls = known
-            await asyncio.to_thread(_save, self._config.proxy_file, *known)
+
+        peer_urls = sorted(url for member in response.members for url in member.peerURLs)
+        if response.cluster_id != self._id or peer_urls != self._peer_urls:
+            self._id = response.cluster_id
+            self._peer_urls = peer_urls
+            await asyncio.to_thread(_save, self._config.proxy_file, response.cluster_id, peer_urls)
 
     async def _ask_members(self) -> MembersResponse:
+        """Return the member list of the first member of this cluster that responds."""
         problems = []
         # In random order, because a partitioned member keeps returning a stale list.
         for url in random.sample(self._peer_urls, len(self._peer_urls)):
             try:
-                found: MembersResponse = await self._dialer.call(url, MEMBERS, MembersRequest(), _CHECK_SECONDS)
+                response: MembersResponse = await self._dialer.call(url, MEMBERS, MembersRequest(), _CHECK_SECONDS)
             except Refused as error:
                 problems.append(f"{url}: {error.status.text}")
                 continue
-            if self._id in (0, found.cluster_id):
-                return found
+
+            if self._id in (0, response.cluster_id):  # 0 until the first response
+                return response
             problems.append(f"{url} belongs to a different cluster than the one in {self._config.proxy_file}")
         raise NotYet("; ".join(sorted(problems)))
 
@@ -161,6 +175,7 @@ class Cluster:
             await asyncio.sleep(self._config.proxy_failure_wait_ms / 1000)
 
     async def _check(self, url: str) -> None:
+        """Health-check one member. If it fails, abort the responses that are being relayed from it."""
         request = httpx2.Request("GET", f"{url}/health?exclude=NOSPACE", headers=[_VIA])
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
@@ -172,17 +187,21 @@ class Cluster:
             if response.is_success:
                 return
             self.failed(url, response.text.strip())
-        for exchange in [exchange for exchange, endpoint in self.relays.items() if endpoint == url]:
+
+        affected = [exchange for exchange, endpoint in self.relays.items() if endpoint == url]
+        for exchange in affected:
             exchange.transport.abort()  # watchers would hang there while the other members make progress
 
     def failed(self, url: str, reason: str) -> None:
         """Move a member to the end of the list."""
         if url in self.endpoints:
             _log.warning("a member is unhealthy", endpoint=url, reason=reason)
-            self.endpoints = [*(other for other in self.endpoints if other != url), url]
+            others = [endpoint for endpoint in self.endpoints if endpoint != url]
+            self.endpoints = [*others, url]
 
 
 def _load(path: Path) -> tuple[int, list[str]]:
+    """Return the cluster ID and the peer URLs in the proxy's file."""
     try:
         document = json.loads(path.read_bytes())
         return int(document["ClusterID"], 16), [str(parse_url(url)) for url in document["PeerURLs"]]
@@ -191,8 +210,11 @@ def _load(path: Path) -> tuple[int, list[str]]:
 
 
 def _save(path: Path, cluster_id: int, peer_urls: list[str]) -> None:
-    files, new = RealFiles(), path.with_suffix(".new")
+    """Replace the proxy's file atomically."""
+    files = RealFiles()
     make_directories(files, path.parent)
+
+    new = path.with_suffix(".new")
     new.unlink(missing_ok=True)
     with contextlib.closing(files.create(new)) as file:
         file.write([to_json({"ClusterID": f"{cluster_id:x}", "PeerURLs": peer_urls}).encode()])
@@ -213,41 +235,50 @@ class Proxy:
         """Handle a request."""
         if await self._access.refuse(exchange):
             return
+
         if not exchange.path.startswith(_PATHS):
             await not_found(exchange)
-        elif any(name == _VIA[0] and _VIA[1] in value for name, value in exchange.headers):
-            await HttpError(HTTPStatus.LOOP_DETECTED, "httpproxy: a member advertises the address of this proxy").send(
-                exchange
-            )
+        elif any(name == b"via" and _VIA_VALUE in value for name, value in exchange.headers):
+            error = HttpError(HTTPStatus.LOOP_DETECTED, "httpproxy: a member advertises the address of this proxy")
+            await error.send(exchange)
         elif self._config.proxy == "readonly" and exchange.method != "GET":
             await exchange.respond(501)
         elif exchange.path == "/v2/config/local/proxy":
             await exchange.respond(200, to_json({"endpoints": self._cluster.endpoints}) + "\n", [JSON])
         else:
-            try:
-                body = await exchange.read_all(FORM_GROWTH * self._config.max_request_bytes)
-                response, self._cluster.relays[exchange] = await self._forward(exchange, body)
-                await _relay(response, exchange)
-            except BodyTooLarge:
-                await HttpError(413, "httpproxy: request is too large").send(exchange)
-            except HttpError as error:
-                await error.send(exchange)
-            finally:
-                self._cluster.relays.pop(exchange, None)
+            await self._forward_and_relay(exchange)
+
+    async def _forward_and_relay(self, exchange: HttpExchange) -> None:
+        """Forward a request, and send the member's response or an error to the client."""
+        try:
+            body = await exchange.read_all(FORM_GROWTH * self._config.max_request_bytes)
+            response, endpoint = await self._forward(exchange, body)
+            self._cluster.relays[exchange] = endpoint
+            await _relay(response, exchange)
+        except BodyTooLarge:
+            await HttpError(413, "httpproxy: request is too large").send(exchange)
+        except HttpError as error:
+            await error.send(exchange)
+        finally:
+            self._cluster.relays.pop(exchange, None)
 
     async def _forward(self, exchange: HttpExchange, body: bytes) -> tuple[httpx2.Response, str]:
         """Return the response of the first member that responds, and its endpoint."""
-        config, endpoints, headers = self._config, self._cluster.endpoints, [*_forwarded(exchange.headers), _VIA]
+        config = self._config
+        endpoints = self._cluster.endpoints
+        headers = [*_forwarded(exchange.headers), _VIA]
         options = {
             "target": exchange.target.encode(),
             "timeout": {"connect": config.proxy_dial_timeout_ms / 1000 or None},
         }
+
         for url in endpoints:
             request = httpx2.Request(exchange.method, url, headers=headers, content=body, extensions=options)
             try:
                 # This only limits the wait for the headers, which a watcher receives immediately.
                 async with asyncio.timeout(config.request_timeout_s + _CHECK_SECONDS):
                     response = await self._http.handle_async_request(request)
+
                 if response.status_code != HTTPStatus.LOOP_DETECTED or url == endpoints[-1]:
                     return response, url
                 await response.aclose()
@@ -256,9 +287,8 @@ class Proxy:
                 self._cluster.failed(url, repr(error))
                 sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)
                 if sent and exchange.method not in ("GET", "HEAD"):
-                    raise HttpError(
-                        502, f"httpproxy: {url} did not respond; the write may have been applied"
-                    ) from error
+                    message = f"httpproxy: {url} did not respond; the write may have been applied"
+                    raise HttpError(502, message) from error
         raise HttpError(502, f"httpproxy: unable to get response from {len(endpoints)} endpoint(s)")
 
 
@@ -277,4 +307,5 @@ async def _relay(response: httpx2.Response, exchange: HttpExchange) -> None:
 
 
 def _forwarded(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers that a proxy passes on."""
     return [(name, value) for name, value in headers if not name.lower().startswith(_HOP_HEADERS + _ACCESS_HEADERS)]

@@ -78,6 +78,7 @@ class _Session:
         self._reader = asyncio.create_task(self._read())
 
     async def run(self) -> None:
+        """Send the queued responses, until the queue yields the error that ends the stream."""
         try:
             while not isinstance(item := await self._queue.get(), Exception):
                 watch_id, response = item
@@ -89,9 +90,11 @@ class _Session:
             self._close()
 
     def send(self, watch_id: int, *responses: bytes) -> None:
+        """Queue encoded responses for a watcher, or close the stream if the client is too far behind."""
         if self._queued_bytes > QUEUE_BYTES:
             self.fail(Refused(TOO_SLOW))
             return
+
         for response in responses:
             self._queued_bytes += len(response)
             self._queue.put_nowait((watch_id, response))
@@ -111,6 +114,7 @@ class _Session:
             self.remove(watcher)
 
     async def _read(self) -> None:
+        """Handle the client's requests, one at a time."""
         try:
             while (request := await self._stream.receive()) is not None:
                 if request.HasField("create_request"):
@@ -125,24 +129,32 @@ class _Session:
             self.fail(error)
 
     async def _create(self, request: WatchCreateRequest) -> None:
-        watch_id, request.watch_id = request.watch_id, 0
+        """Create a watcher with a feed of its own, and queue the member's response."""
+        # The ID belongs to the client's stream. Without it, identical requests of different clients compare equal.
+        watch_id = request.watch_id
+        request.watch_id = 0
         request.key = request.key or b"\0"  # as members interpret it; an empty key would not be prefixed
         feed = _Feed(self._watches, request, self._caller)
         response = await feed.create()
+
         if watch_id and watch_id in self._watchers and not response.canceled:
-            response.canceled, response.cancel_reason = True, statuses.WATCH_DUPLICATE_ID
+            response.canceled = True
+            response.cancel_reason = statuses.WATCH_DUPLICATE_ID
         if response.canceled:
             await feed.responses.aclose()
             self.send(INVALID_ID, response.SerializeToString())
             return
+
         if watch_id in (0, INVALID_ID):
-            watch_id = next(each for each in self._ids if each not in self._watchers)
-        self._watchers[watch_id] = _Watcher(self, watch_id, feed, feed.next_revision)
-        feed.start(self._watchers[watch_id])
+            watch_id = next(candidate for candidate in self._ids if candidate not in self._watchers)
+        watcher = _Watcher(session=self, id=watch_id, feed=feed, first_revision=feed.next_revision)
+        self._watchers[watch_id] = watcher
+        feed.start(watcher)
         self.send(watch_id, response.SerializeToString())
 
     def _cancel(self, watch_id: int) -> None:
-        if (watcher := self._watchers.get(watch_id)) is not None:
+        watcher = self._watchers.get(watch_id)
+        if watcher is not None:
             self.remove(watcher)
             self.send(watch_id, WatchResponse(header=watcher.feed.header, canceled=True).SerializeToString())
 
@@ -153,8 +165,12 @@ class _Feed:
     def __init__(self, watches: Watches, request: WatchCreateRequest, caller: Metadata) -> None:
         self._requests: asyncio.Queue[WatchRequest] = asyncio.Queue()
         self._requests.put_nowait(WatchRequest(create_request=request))
-        self._start_revision, request.start_revision = request.start_revision, 0
+
+        # Feeds can merge if they have the same name, wherever they started.
+        self._start_revision = request.start_revision
+        request.start_revision = 0
         self._name = (caller, request.SerializeToString())
+
         self._shared = watches.shared
         self._watchers: set[_Watcher] = set()
         self._task: asyncio.Task[None]
@@ -163,6 +179,7 @@ class _Feed:
         self.next_revision = 0
 
     async def create(self) -> WatchResponse:
+        """Create the upstream watch, and return the member's response."""
         response = await self._receive()
         self.next_revision = self._start_revision or response.header.revision + 1
         return response
@@ -172,12 +189,15 @@ class _Feed:
         self._task = asyncio.create_task(self._run())
 
     def remove(self, watcher: _Watcher) -> None:
+        """Remove a watcher, and close the feed if that was the last one."""
         self._watchers.discard(watcher)
-        if not self._watchers:
-            if self._shared.get(self._name) is self:
-                del self._shared[self._name]
-            # Deferred, because a task that is cancelled before its first step would not close the stream.
-            asyncio.get_running_loop().call_soon(self._task.cancel)
+        if self._watchers:
+            return
+
+        if self._shared.get(self._name) is self:
+            del self._shared[self._name]
+        # Deferred, because a task that is cancelled before its first step would not close the stream.
+        asyncio.get_running_loop().call_soon(self._task.cancel)
 
     def request_progress(self) -> None:
         if self._requests.empty():
@@ -191,10 +211,11 @@ class _Feed:
         return response
 
     async def _run(self) -> None:
+        """Deliver responses while the feed has watchers. An error closes the streams of all of them."""
         try:
             async with aclosing(self.responses):
                 while self._watchers:
-                    if self.next_revision > self.header.revision:
+                    if self.next_revision > self.header.revision:  # it has caught up
                         self._merge()
                     await self._deliver_next()
         except Exception as error:  # noqa: BLE001 - the sessions raise it
@@ -202,18 +223,22 @@ class _Feed:
                 session.fail(error)
 
     def _merge(self) -> None:
+        """Offer this feed for sharing. If there is an equal one, move all watchers to the one that is behind."""
         other = self._shared.setdefault(self._name, self)
         if other is self:
             return
+
         # The start revision breaks ties, because members report no progress before it.
-        stays, ends = sorted((other, self), key=lambda feed: (feed.next_revision, feed._start_revision))
-        self._shared[self._name] = stays
-        for watcher in tuple(ends._watchers):
-            ends.remove(watcher)
-            watcher.feed, watcher.first_revision = stays, max(watcher.first_revision, ends.next_revision)
-            stays._watchers.add(watcher)
+        behind, ahead = sorted((other, self), key=lambda feed: (feed.next_revision, feed._start_revision))
+        self._shared[self._name] = behind
+
+        for watcher in tuple(ahead._watchers):
+            ahead.remove(watcher)
+            watcher.feed = behind
+            watcher.first_revision = max(watcher.first_revision, ahead.next_revision)
+            behind._watchers.add(watcher)
             if watcher.wants_progress:
-                stays.request_progress()
+                behind.request_progress()
 
     async def _deliver_next(self) -> None:
         response = await self._receive()
@@ -228,12 +253,16 @@ class _Feed:
             self._deliver_events(fragments)
 
     def _deliver_events(self, fragments: list[WatchResponse]) -> None:
-        first = fragments[0].events[0].kv.mod_revision
+        """Send each watcher the events that it has not seen yet."""
+        oldest_revision = fragments[0].events[0].kv.mod_revision
         self.next_revision = fragments[-1].events[-1].kv.mod_revision + 1
+
         encoded = [fragment.SerializeToString() for fragment in fragments]
         for watcher in tuple(self._watchers):
-            wanted = encoded if watcher.first_revision <= first else _since(watcher.first_revision, fragments)
-            watcher.session.send(watcher.id, *wanted)
+            if watcher.first_revision <= oldest_revision:
+                watcher.session.send(watcher.id, *encoded)
+            else:
+                watcher.session.send(watcher.id, *_since(watcher.first_revision, fragments))
 
     def _deliver_progress(self, response: WatchResponse) -> None:
         """Report progress for each watcher, never for a whole stream: its other feeds may be behind or ahead."""
@@ -241,11 +270,13 @@ class _Feed:
         encoded = WatchResponse(header=response.header).SerializeToString()
         for watcher in tuple(self._watchers):
             # A client resumes after this revision, so it must not be lower than one that the client has seen.
-            if (periodic or watcher.wants_progress) and response.header.revision >= watcher.first_revision - 1:
+            is_current = response.header.revision >= watcher.first_revision - 1
+            if is_current and (periodic or watcher.wants_progress):
                 watcher.wants_progress = False
                 watcher.session.send(watcher.id, encoded)
 
     def _deliver_end(self, response: WatchResponse) -> None:
+        """End all watchers after the member has cancelled the feed."""
         for watcher in tuple(self._watchers):
             if 0 < response.compact_revision <= watcher.first_revision:
                 watcher.session.fail(Refused(MEMBER_LOST))  # only the feed was behind; this client can resume
@@ -256,8 +287,10 @@ class _Feed:
 
 def _since(revision: int, fragments: list[WatchResponse]) -> list[bytes]:
     """Encode the fragments without the events before `revision`."""
-    return [
-        WatchResponse(header=each.header, fragment=each.fragment, events=events).SerializeToString()
-        for each in fragments
-        if (events := [event for event in each.events if event.kv.mod_revision >= revision])
-    ]
+    encoded = []
+    for fragment in fragments:
+        events = [event for event in fragment.events if event.kv.mod_revision >= revision]
+        if events:
+            response = WatchResponse(header=fragment.header, fragment=fragment.fragment, events=events)
+            encoded.append(response.SerializeToString())
+    return encoded
