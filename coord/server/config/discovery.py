@@ -67,7 +67,7 @@ class Discovery:
     def endpoint_urls(self) -> list[str]:
         """The `endpoints`, each with a scheme."""
         scheme = "http" if self.insecure and not (self.cacert or self.cert) else "https"
-        return [each if "://" in each else f"{scheme}://{each}" for each in self.endpoints]
+        return [endpoint if "://" in endpoint else f"{scheme}://{endpoint}" for endpoint in self.endpoints]
 
     def validate(self) -> None:
         """Validate the settings without accessing the network.

@@ -12,9 +12,16 @@ def parse_duration(text: str) -> float:
     Raises:
         ValueError: If the string is not a valid duration.
     """
-    body, sign = (text[1:], -1.0) if text.startswith("-") else (text.removeprefix("+"), 1.0)
-    if body == "0":
+    if text.startswith("-"):
+        sign = -1.0
+        body = text[1:]
+    else:
+        sign = 1.0
+        body = text.removeprefix("+")
+    if body == "0":  # the only duration without a unit
         return 0.0
+
+    # `findall` skips what it cannot match, so check that the parts make up the whole text.
     parts = _DURATION_PART.findall(body)
     if not parts or "".join(number + unit for number, unit in parts) != body:
         raise ValueError(f"not a duration: {text!r}")

@@ -23,11 +23,13 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
     """
     names = {variable(flag): flag for flag in FLAGS}
     names |= {variable(EXPERIMENTAL + flag): flag for flag in FLAGS}
-    found: dict[str, str] = {}
+
+    values: dict[str, str] = {}
     warnings: list[str] = []
     for key in sorted(environ):
         if not key.startswith(_PREFIX):
             continue
+
         flag = names.get(key)
         if flag is None and key != variable("config-file"):
             warnings.append(f'unrecognized environment variable "{key}"')  # its value may be a secret
@@ -37,5 +39,5 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
                 "(either unset environment variable or disable flag)"
             )
         elif flag is not None and environ[key]:
-            found[flag] = environ[key]
-    return found, warnings
+            values[flag] = environ[key]
+    return values, warnings

@@ -38,19 +38,13 @@ def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> 
 
     Source: etcd server/embed/config.go configYAML.
     """
-    try:
-        with open(path, encoding="utf-8") as file:
-            content = yaml.safe_load(file)
-    except Exception as error:  # PyYAML raises many exception types, such as KeyError for "!!bool x"
-        raise ConfigError(f"cannot read --config-file {path}: {error}") from error
-    if content is None:
-        return {}
-    if not isinstance(content, dict):
-        raise ConfigError(f"--config-file {path} is not a map of settings")
-    if isinstance(section := content.get("discovery-config"), dict) and section.get("token"):
+    content = _read_settings(path)
+    discovery = content.get("discovery-config")
+    if isinstance(discovery, dict) and discovery.get("token"):
         # If this were ignored like other unknown keys, each member would bootstrap a separate cluster.
         raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
-    found: dict[str, str] = {}
+
+    values: dict[str, str] = {}
     for key, name, value in _settings(content):
         if name not in FLAGS:
             warn(f'ignoring the unrecognized setting "{key}" in {path}')  # its value may be a secret
@@ -60,26 +54,49 @@ def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> 
                 f'{key} in {path} needs a unit, as in "{key}: 1h" or "{key}: {value}s"; {value} alone means nanoseconds'
             )
         elif value is not None:
-            found[name] = _text(FLAGS[name].kind, value)
-    for name, text in found.items():
+            values[name] = _text(FLAGS[name].kind, value)
+
+    for name, text in values.items():
         if Reader.NON_PRINTABLE.search(text):  # from an escape sequence; not valid in a file name
             raise ConfigError(f"--config-file {path} has a control character in {name}")
-    return found
+    return values
+
+
+def _read_settings(path: str) -> dict[Any, Any]:
+    """Return the top-level map of the file; empty for an empty file."""
+    try:
+        with open(path, encoding="utf-8") as file:
+            content = yaml.safe_load(file)
+    except Exception as error:  # PyYAML raises many exception types, such as KeyError for "!!bool x"
+        raise ConfigError(f"cannot read --config-file {path}: {error}") from error
+
+    if content is None:
+        return {}
+    if not isinstance(content, dict):
+        raise ConfigError(f"--config-file {path} is not a map of settings")
+    return content
 
 
 def _settings(content: dict[Any, Any]) -> Iterator[tuple[str, str, Any]]:
     """Yield the key, flag name and value of each setting, including those in sections. The flag may not exist."""
     for key, value in content.items():
-        if key not in _SECTIONS or not isinstance(value, dict | None):
+        is_section = key in _SECTIONS and isinstance(value, dict | None)
+        if not is_section:
             yield key, str(key).removeprefix(EXPERIMENTAL), value
             continue
-        for inner, setting in (value or {}).items():
-            if key in _CRL_FLAGS and "crl" in str(inner).lower() and setting:
-                raise ConfigError(f"{inner} has no effect in {key}; set {_CRL_FLAGS[key]} at the top level of the file")
-            yield f"{key}.{inner}", _SECTIONS[key].get(inner, ""), setting
+
+        section = value or {}
+        for inner_key, setting in section.items():
+            # Ignoring a misplaced revocation list would admit revoked certificates.
+            if key in _CRL_FLAGS and "crl" in str(inner_key).lower() and setting:
+                raise ConfigError(
+                    f"{inner_key} has no effect in {key}; set {_CRL_FLAGS[key]} at the top level of the file"
+                )
+            yield f"{key}.{inner_key}", _SECTIONS[key].get(inner_key, ""), setting
 
 
 def _text(kind: Kind, value: Any) -> str:
+    """Return a YAML value as it would be written on the command line."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list):

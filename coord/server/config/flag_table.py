@@ -65,7 +65,14 @@ class Flag:
         return self.support is Support.ACCEPTED and not self.text
 
 
-_T, _L, _B, _I, _U, _F, _D = Kind.TEXT, Kind.LIST, Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT, Kind.DURATION
+# Abbreviations for the tables below. Their columns are the name, type, default and description, and the target if any.
+_T = Kind.TEXT
+_L = Kind.LIST
+_B = Kind.BOOL
+_I = Kind.INT
+_U = Kind.UINT
+_F = Kind.FLOAT
+_D = Kind.DURATION
 _OK = Support.ACCEPTED
 
 _SET = (

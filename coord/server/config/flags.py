@@ -36,6 +36,7 @@ def read_value(flag: Flag, text: str) -> Value:
     """
     if flag.choices and text not in flag.choices:
         raise ValueError(f"invalid value {text!r}, must be one of {', '.join(flag.choices)}")
+
     match flag.kind:
         case Kind.TEXT:
             return text
@@ -71,17 +72,20 @@ def split(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     while rest:
         word = rest[0]
         if len(word) < 2 or not word.startswith("-"):
-            break
+            break  # as in Go, the flags end at the first other argument
         rest.pop(0)
         if word == "--":
             break
-        name, sign, text = word[2 if word.startswith("--") else 1 :].partition("=")
+
+        # One dash and two mean the same.
+        name, equals, text = word.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
             raise FlagError(f"bad flag syntax: {word}")
         flag = find(name)
         if flag is None:
             raise FlagError(f"flag provided but not defined: -{name}")
-        if not sign:
+
+        if not equals:
             if flag.kind is Kind.BOOL:
                 text = "true"
             elif rest:
@@ -93,6 +97,7 @@ def split(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
 
 
 def _checked(flag: Flag, name: str, text: str) -> str:
+    """Return `text` if it is valid for the flag, which the user wrote as `name`."""
     try:
         read_value(flag, text)
     except ValueError as error:
@@ -106,10 +111,17 @@ _GROUPS: dict[str, type[Any]] = {
     "tls": TlsLimits,
     "discovery": Discovery,
 }
+"""The fields of `ServerConfig` that group settings, and their classes. A flag targets one as ``group.field``."""
 
 _ZERO_MEANS_DEFAULT = (
-    *("snapshot-count", "snapshot-catchup-entries", "max-concurrent-streams", "watch-progress-notify-interval"),
-    *("auth-token", "auth-token-ttl", "auto-compaction-retention", "compact-hash-check-time"),
+    "snapshot-count",
+    "snapshot-catchup-entries",
+    "max-concurrent-streams",
+    "watch-progress-notify-interval",
+    "auth-token",
+    "auth-token-ttl",
+    "auto-compaction-retention",
+    "compact-hash-check-time",
 )
 """etcd accepts 0 or an empty value for these flags, and generated configuration files contain such values."""
 
@@ -120,35 +132,20 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     Raises:
         ConfigError: If a setting is invalid.
     """
-    fields: dict[str, Any] = {}
-    groups: dict[str, dict[str, Any]] = {group: {} for group in _GROUPS}
-    ignored: list[str] = []
-    for name, text in (_gates(given.get("feature-gates", "")) | dict(given)).items():
-        flag = FLAGS[name]
-        try:
-            value = read_value(flag, text)
-        except ValueError as error:
-            raise ConfigError(f'invalid value "{text}" for --{name}: {error}') from error
-        if flag.support is Support.REFUSED and value != read_value(flag, flag.default):
-            raise ConfigError(f"--{name}={text} is not supported: {flag.reason}")
-        if flag.without_effect and value != read_value(flag, flag.default):
-            ignored.append(f"--{name} is accepted for compatibility with etcd, and has no effect")
-        if flag.support is Support.SET and (value or name not in _ZERO_MEANS_DEFAULT):
-            # Only durations have a scale, and their values are floats.
-            value = value * flag.scale if isinstance(value, float) and flag.scale != 1 else value
-            group, _, field = flag.field.rpartition(".")
-            (groups[group] if group else fields)[field] = value
-    if "listen-client-urls" in given and "advertise-client-urls" not in given and given.get("proxy", "off") == "off":
+    values = _parse_values(given)
+    is_member = given.get("proxy", "off") == "off"
+    if is_member and "listen-client-urls" in given and "advertise-client-urls" not in given:
         raise ConfigError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
-    if given.keys() & {"backup-interval", "backup-keep"} and not given.get("backup-dir"):
-        ignored.append("no backups are saved: --backup-dir is not set")
-    fields |= {group: _GROUPS[group](**values) for group, values in groups.items()}
-    config = ServerConfig(**fields)
+
+    config = _create_config(values)
     if config.discovery.domain and not config.peer_security.trusted_ca_file:
         # As in etcd. A forged SRV record could otherwise point to any host with a certificate from a public CA.
         config.peer_security = replace(config.peer_security, server_name=config.discovery.domain)
-    config.warnings += [*warnings, *ignored]
+
+    config.warnings += warnings
+    _warn_of_ignored_flags(config, values)
     _warn_of_defaults(config, given)
+
     config.validate()
     if config.discovery.enabled and not config.is_proxy and "initial-advertise-peer-urls" not in given:
         # With the default, all servers would register as localhost, and each would mistake that entry for its own.
@@ -156,25 +153,95 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     return config
 
 
+def _parse_values(given: Mapping[str, str]) -> dict[str, Value]:
+    """Parse raw flag values, including those that --feature-gates stands for. An explicit flag overrides its gate.
+
+    Raises:
+        ConfigError: If a value is invalid, or enables a feature that this server does not support.
+    """
+    texts = _gates(given.get("feature-gates", ""))
+    texts.update(given)
+
+    values: dict[str, Value] = {}
+    for name, text in texts.items():
+        flag = FLAGS[name]
+        try:
+            values[name] = read_value(flag, text)
+        except ValueError as error:
+            raise ConfigError(f'invalid value "{text}" for --{name}: {error}') from error
+
+        if flag.support is Support.REFUSED and not _is_default(flag, values[name]):
+            raise ConfigError(f"--{name}={text} is not supported: {flag.reason}")
+    return values
+
+
+def _is_default(flag: Flag, value: Value) -> bool:
+    return value == read_value(flag, flag.default)
+
+
+def _create_config(values: Mapping[str, Value]) -> ServerConfig:
+    """Put each flag's value into the field that it targets. The result is not validated."""
+    fields: dict[str, Any] = {}
+    group_fields: dict[str, dict[str, Any]] = {group: {} for group in _GROUPS}
+    for name, value in values.items():
+        flag = FLAGS[name]
+        if flag.support is not Support.SET:
+            continue
+        if not value and name in _ZERO_MEANS_DEFAULT:
+            continue
+
+        group, _, field = flag.field.rpartition(".")
+        if group:
+            group_fields[group][field] = _scaled(flag, value)
+        else:
+            fields[field] = _scaled(flag, value)
+
+    for group, group_class in _GROUPS.items():
+        fields[group] = group_class(**group_fields[group])
+    return ServerConfig(**fields)
+
+
+def _scaled(flag: Flag, value: Value) -> Value:
+    """Convert a flag's value to the unit of its field. Only durations have a scale, and their values are floats."""
+    if isinstance(value, float):
+        return value * flag.scale
+    return value
+
+
 def _gates(text: str) -> dict[str, str]:
     """Convert ``Gate=true,…`` to raw flag values, keyed by flag name.
 
     Source: etcd pkg/featuregate/feature_gate.go.
     """
-    found: dict[str, str] = {}
-    for part in (part.strip() for part in text.split(",")):
-        gate, sign, value = part.partition("=")
+    values: dict[str, str] = {}
+    for part in map(str.strip, text.split(",")):
         if not part:
             continue
+
+        gate, equals, value = part.partition("=")
         if gate not in GATES:
             raise ConfigError(f"unrecognized feature gate: {gate}")
-        if not sign:
+        if not equals:
             raise ConfigError(f"missing bool value for {gate}")
         if value not in TRUE | FALSE:
             raise ConfigError(f'invalid value of {gate}={value}: parsing "{value}": invalid syntax')
-        if GATES[gate]:
-            found[GATES[gate]] = value
-    return found
+
+        flag_name = GATES[gate]
+        if flag_name:
+            values[flag_name] = value
+    return values
+
+
+def _warn_of_ignored_flags(config: ServerConfig, values: Mapping[str, Value]) -> None:
+    """Add warnings about flags that are set but have no effect."""
+    for name, value in values.items():
+        flag = FLAGS[name]
+        if flag.without_effect and not _is_default(flag, value):
+            config.warnings.append(f"--{name} is accepted for compatibility with etcd, and has no effect")
+
+    configures_backups = "backup-interval" in values or "backup-keep" in values
+    if configures_backups and not values.get("backup-dir"):
+        config.warnings.append("no backups are saved: --backup-dir is not set")
 
 
 def _warn_of_defaults(config: ServerConfig, given: Mapping[str, str]) -> None:
@@ -192,6 +259,7 @@ def usage() -> str:
     """Return the help text."""
     lines = ["Usage: coord server [flags]", "", "Flags:"]
     lines += [f"  --{flag.name} {flag.default!r}\n        {flag.text}" for flag in FLAGS.values() if flag.text]
-    hidden = [flag.name for flag in FLAGS.values() if flag.without_effect]
-    lines += ["", "Accepted for compatibility with etcd, but ignored:", "  " + ", ".join(hidden)]
+
+    ignored = [flag.name for flag in FLAGS.values() if flag.without_effect]
+    lines += ["", "Accepted for compatibility with etcd, but ignored:", "  " + ", ".join(ignored)]
     return "\n".join(lines) + "\n"

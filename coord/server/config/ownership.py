@@ -17,7 +17,9 @@ def refuse_root(*directories: str) -> None:
     """
     if files.user_id() != 0:
         return
-    for path in map(_nearest_existing, filter(None, directories)):
+
+    for directory in filter(None, directories):
+        path = _nearest_existing(directory)
         status = path.stat()
         if status.st_uid != 0:
             raise ConfigError(
@@ -32,11 +34,14 @@ def explain_error(error: OSError, *directories: str) -> str:
     user = files.user_id()
     if user is None or not isinstance(error, PermissionError) or not error.filename:
         return str(error)
+
     denied = Path(error.filename).absolute()
-    for directory in (Path(each).absolute() for each in directories if each):
+    for name in filter(None, directories):
+        directory = Path(name).absolute()
         if denied.is_relative_to(directory) or directory.is_relative_to(denied):
             path = _nearest_existing(denied)
-            status, quoted = path.stat(), shlex.quote(str(directory))
+            status = path.stat()
+            quoted = shlex.quote(str(directory))
             return (
                 f"{error}. The server runs as user ID {user}, and {path} belongs to user ID {status.st_uid} and has "
                 f"mode {status.st_mode & 0o777:o}. Run the server as the owner, or give it the directory with "
@@ -48,4 +53,4 @@ def explain_error(error: OSError, *directories: str) -> str:
 def _nearest_existing(path: str | Path) -> Path:
     """Return the path, or its nearest parent that exists and is visible to this user."""
     absolute = Path(path).absolute()
-    return next(each for each in (absolute, *absolute.parents) if os.path.exists(each))
+    return next(candidate for candidate in (absolute, *absolute.parents) if os.path.exists(candidate))

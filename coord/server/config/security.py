@@ -68,16 +68,19 @@ class Security:
         for cert, key in ((self.cert_file, self.key_file), (self.client_cert_file, self.client_key_file)):
             if bool(cert) != bool(key):
                 raise ValueError(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
+
+        # These settings restrict client certificates, which cannot be verified without a CA.
         role = prefix or "client-"
-        dependent = {
+        needing_ca = {
             f"{prefix}client-cert-auth": self.client_cert_auth,
             f"{role}cert-allowed-cn": self.allowed_cns,
             f"{role}cert-allowed-hostname": self.allowed_hostnames,
             f"{role}crl-file": self.crl_file,
         }
-        for name, value in dependent.items():
+        for name, value in needing_ca.items():
             if value and not self.trusted_ca_file:
                 raise ValueError(f"--{name} requires --{prefix}trusted-ca-file")
+
         if self.allowed_cns and self.allowed_hostnames:
             raise ValueError(
                 "AllowedCN and AllowedHostname are mutually exclusive "
@@ -102,7 +105,7 @@ CIPHER_SUITES: dict[str, str] = dict.fromkeys(_TLS13_SUITES, "") | {
     f"TLS_{exchange}_WITH_{cipher}": prefix + name
     for exchange, prefix in _KEY_EXCHANGES.items()
     for cipher, name in _CIPHERS.items()
-    if prefix or cipher.startswith("AES")
+    if prefix or cipher.startswith("AES")  # there are no ChaCha20 suites with RSA key exchange
 }
 """OpenSSL's names for the cipher suites. As in etcd, TLS 1.3 suites are accepted but are not configurable."""
 
@@ -134,6 +137,7 @@ class TlsLimits:
                 raise ConfigError(f'unexpected TLS version "{version}" (must be one of: TLS1.2, TLS1.3)')
         if self.max_version and self.min_version > self.max_version:
             raise ConfigError(f"min version ({self.min_version}) is greater than max version ({self.max_version})")
+
         if self.min_version == "TLS1.3" and self.cipher_suites:
             raise ConfigError("cipher suites cannot be configured when only TLS1.3 is enabled")
         for suite in self.cipher_suites:

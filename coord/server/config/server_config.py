@@ -33,6 +33,8 @@ GRPC_OVERHEAD_BYTES = 512 * 1024
 
 BCRYPT_COST_DEFAULT = 10
 
+_HOUR_SECONDS = 3600
+
 
 @dataclass(slots=True)
 class ServerConfig:
@@ -224,7 +226,10 @@ class ServerConfig:
     @property
     def names_other_members(self) -> bool:
         """True if `join` is set or `initial_cluster` has several names. The list is not validated after founding."""
-        return bool(self.join) or len({part.partition("=")[0] for part in self.initial_cluster.split(",")}) > 1
+        if self.join:
+            return True
+        names = {part.partition("=")[0] for part in self.initial_cluster.split(",")}
+        return len(names) > 1
 
     @property
     def proxy_file(self) -> Path:
@@ -257,8 +262,9 @@ class ServerConfig:
 
         Source: etcd server/etcdserver/server.go minTTL.
         """
-        ticks = self.election_timeout_ms // self.heartbeat_interval_ms
-        return -(-(3 * ticks // 2) * self.heartbeat_interval_ms // 1000)
+        election_ticks = self.election_timeout_ms // self.heartbeat_interval_ms
+        ttl_ms = (3 * election_ticks // 2) * self.heartbeat_interval_ms
+        return (ttl_ms + 999) // 1000  # rounded up
 
     @property
     def receive_bytes_max(self) -> int:
@@ -274,8 +280,10 @@ class ServerConfig:
         """
         text = self.auto_compaction_retention or "0"
         try:
-            if self.auto_compaction_mode == "revision" or text.isdigit():
-                return float(int(text)) * (1 if self.auto_compaction_mode == "revision" else 3600)
+            if self.auto_compaction_mode == "revision":
+                return float(int(text))
+            if text.isdigit():
+                return float(int(text)) * _HOUR_SECONDS
             return parse_duration(text)
         except (ValueError, OverflowError) as error:
             raise ConfigError(f"error parsing auto-compaction-retention: {error}") from error
@@ -284,13 +292,17 @@ class ServerConfig:
         """Return whether the v2 API is enabled, which may depend on whether authentication is enabled."""
         if self.enable_v2 is not None:
             return self.enable_v2
+
         urls = (*self.listen_client_urls, *self.listen_client_http_urls)
         return not authentication and all(parse_url(url).is_local for url in urls)
 
     def peer_listeners(self, members: int) -> Sequence[str]:
         """Return the peer URLs to listen on, given the cluster size."""
-        default = (DEFAULT_PEER_URL,) if self.initial_cluster or self.join or members > 1 else ()
-        return self.listen_peer_urls or default
+        if self.listen_peer_urls:
+            return self.listen_peer_urls
+        if self.initial_cluster or self.join or members > 1:
+            return (DEFAULT_PEER_URL,)
+        return ()
 
     def members(self) -> dict[str, tuple[str, ...]]:
         """Return the peer URLs of each initial member by name.
@@ -300,10 +312,11 @@ class ServerConfig:
         """
         if self.join or not self.initial_cluster:
             return {self.name: tuple(self.initial_advertise_peer_urls)}
-        found = parse_members(self.initial_cluster)
-        if self.name not in found:
+
+        members = parse_members(self.initial_cluster)
+        if self.name not in members:
             raise ConfigError(f'couldn\'t find local name "{self.name}" in the initial cluster configuration')
-        return found
+        return members
 
     def validate(self) -> None:
         """Validate the settings without accessing the network, and add any warnings to `warnings`.
@@ -320,6 +333,7 @@ class ServerConfig:
         self._validate_users()
         if self.initial_cluster_state not in ("new", "existing"):
             raise ConfigError(f'unexpected clusterState "{self.initial_cluster_state}"')
+
         try:
             started_before = self.started_before
         except OSError as error:
@@ -331,14 +345,17 @@ class ServerConfig:
             raise ConfigError(f"{self.directory} belongs to a member; a proxy needs its own data directory")
 
     def _validate_first_start(self) -> None:
+        """Validate the settings that find the cluster, which only an empty data directory needs."""
         discovery = self.discovery
         discovery.validate()
+
         sources = sum(map(bool, (self.initial_cluster, discovery.url, discovery.token, discovery.domain)))
         choices = '"initial-cluster", "discovery", "discovery-endpoints" or "discovery-srv"'
         if sources > 1:
             raise ConfigError(f"multiple discovery or bootstrap flags are set. Choose one of {choices}")
         if self.is_proxy and not sources and not os.path.exists(self.proxy_file):
             raise ConfigError(f"a proxy needs a bootstrap flag. Choose one of {choices}")
+
         if not self.is_proxy and not discovery.enabled:
             self._validate_cluster()
 
@@ -348,6 +365,7 @@ class ServerConfig:
             check_bindable(parse_config_url(url))
         for url in (*self.advertise_client_urls, *self.initial_advertise_peer_urls, *self.join):
             parse_config_url(url)
+
         if not self.listen_client_urls:
             raise ConfigError("no client URL to listen on")
         for url in self.listen_client_http_urls:
@@ -355,6 +373,7 @@ class ServerConfig:
                 raise ConfigError(
                     f"cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
                 )
+
         self.tls.validate()
         self._validate_security("client", "", self.client_security, clients)
         self._validate_security("peer", "peer-", self.peer_security, self.listen_peer_urls)
@@ -362,24 +381,29 @@ class ServerConfig:
             raise ConfigError("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url")
 
     def _validate_security(self, role: str, prefix: str, security: Security, urls: Sequence[str]) -> None:
+        """Validate the TLS settings for "client" or "peer" traffic against the URLs that they apply to."""
         try:
             security.validate(prefix)
         except ValueError as error:
             raise ConfigError(str(error)) from error
+
         if security.auto_tls and security.cert_file:
             self.warnings.append(f"ignoring {role} auto TLS since certs given")
+
         for url in urls:
-            if parse_config_url(url).secure and not security.has_certificate:
+            secure = parse_config_url(url).secure
+            if secure and not security.has_certificate:
                 flags = f"--{prefix}cert-file, --{prefix}key-file"
                 raise ConfigError(f"TLS key/cert ({flags}) must be provided for {role} url {url} with HTTPS scheme")
-            if not parse_config_url(url).secure and security.has_certificate:
+            if not secure and security.has_certificate:
                 self.warnings.append(
                     f"The scheme of {role} url {url} is HTTP while {role} key/cert files are presented. "
                     f"Ignored {role} key/cert files."
                 )
 
     def _validate_timing(self) -> None:
-        heartbeat, election = self.heartbeat_interval_ms, self.election_timeout_ms
+        heartbeat = self.heartbeat_interval_ms
+        election = self.election_timeout_ms
         if heartbeat <= 0:
             raise ConfigError(f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
         if election <= 0:
@@ -392,11 +416,12 @@ class ServerConfig:
             raise ConfigError(
                 f"--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_TIMEOUT_MS_MAX}ms"
             )
+
         if self.watch_progress_interval_s <= 0:
             raise ConfigError("--watch-progress-notify-interval must be >0")
 
     def _validate_limits(self) -> None:
-        for flag, value in (
+        must_be_positive = (
             ("--max-txn-ops", self.max_txn_ops),
             ("--max-request-bytes", self.max_request_bytes),
             ("--max-concurrent-streams", self.max_concurrent_streams),
@@ -409,11 +434,13 @@ class ServerConfig:
             ("--proxy-failure-wait", self.proxy_failure_wait_ms),
             ("--proxy-refresh-interval", self.proxy_refresh_interval_ms),
             ("--self-signed-cert-validity", self.self_signed_cert_validity),
-        ):
+        )
+        for flag, value in must_be_positive:
             if value <= 0:
                 raise ConfigError(f"{flag} must be >0 (set to {value})")
         if self.max_concurrent_streams >= 1 << 32:
             raise ConfigError("--max-concurrent-streams must fit into 32 bits, as required by HTTP/2")
+
         if self.max_request_bytes > REQUEST_BYTES_RECOMMENDED_MAX:
             self.warnings.append(
                 f"maximum request size {self.max_request_bytes} exceeds the recommended {REQUEST_BYTES_RECOMMENDED_MAX}"
@@ -422,12 +449,14 @@ class ServerConfig:
             self.warnings.append(
                 f"quota {self.quota_backend_bytes} exceeds the recommended maximum {QUOTA_RECOMMENDED_MAX}"
             )
+
         if self.auto_compaction_mode not in ("periodic", "revision"):
             raise ConfigError(f'unknown auto-compaction-mode "{self.auto_compaction_mode}"')
         if self.retention < 0:
             raise ConfigError("--auto-compaction-retention must not be negative")
         if self.lease_checkpoint_persist and not self.lease_checkpoint:
             raise ConfigError("enabling --enable-lease-checkpoint-persist requires --enable-lease-checkpoint")
+
         if self.log_level not in ("debug", "info", "warn", "error", "panic", "fatal"):
             raise ConfigError(f'unknown log level "{self.log_level}"')
         if self.log_format not in ("json", "console"):
@@ -438,6 +467,7 @@ class ServerConfig:
             raise ConfigError("--require-auth requires --client-cert-auth, because it identifies root by certificate")
         if self.require_auth and self.is_proxy:
             raise ConfigError("--require-auth has no effect on a proxy; set it on the members")
+
         if self.auth_token.partition(",")[0] not in ("simple", "jwt"):
             raise ConfigError("auth: invalid auth options")
         if not 4 <= self.bcrypt_cost <= 31:
@@ -445,6 +475,7 @@ class ServerConfig:
             self.bcrypt_cost = BCRYPT_COST_DEFAULT
 
     def _validate_cluster(self) -> None:
+        """Validate the list of initial members."""
         members = self.members()
         if sorted(members[self.name]) != sorted(self.initial_advertise_peer_urls):
             raise ConfigError(
@@ -452,8 +483,10 @@ class ServerConfig:
                 f"but missing from --initial-advertise-peer-urls={','.join(sorted(self.initial_advertise_peer_urls))}"
                 "; if this member has moved, put its new peer URL into --initial-cluster"
             )
+
         if self.initial_cluster_state == "existing" and len(members) == 1 and not self.join:
             raise ConfigError('--initial-cluster-state "existing" requires the other members in --initial-cluster')
-        urls = [url for each in members.values() for url in each]
+
+        urls = [url for member_urls in members.values() for url in member_urls]
         if len(urls) != len(set(urls)):
             raise ConfigError(f'initial cluster "{self.initial_cluster}" has duplicate URLs')

@@ -9,6 +9,9 @@ from urllib.parse import urlsplit
 
 from coord.server.config.errors import ConfigError
 
+_SOCKET_PATH_BYTES_MAX = 100
+"""The kernel allows 108 bytes for the path of a Unix socket, and gRPC uses some of them."""
+
 
 def parse_members(text: str) -> dict[str, tuple[str, ...]]:
     """Parse ``name=url,…`` into peer URLs by member name.
@@ -16,14 +19,14 @@ def parse_members(text: str) -> dict[str, tuple[str, ...]]:
     Raises:
         ConfigError: If a URL is missing or invalid.
     """
-    found: dict[str, list[str]] = {}
+    members: dict[str, list[str]] = {}
     for part in text.split(","):
-        name, sign, url = part.partition("=")
-        if not sign or not url:
+        name, _, url = part.partition("=")
+        if not url:
             raise ConfigError(f"empty URL given for {name.strip()!r}")
         parse_config_url(url)
-        found.setdefault(name.strip(), []).append(url.strip())
-    return {name: tuple(urls) for name, urls in found.items()}
+        members.setdefault(name.strip(), []).append(url.strip())
+    return {name: tuple(urls) for name, urls in members.items()}
 
 
 def parse_config_url(url: str) -> Url:
@@ -40,9 +43,8 @@ def check_bindable(url: Url) -> None:
     Source: etcd server/embed/config.go checkBindURLs.
     """
     if url.is_unix:
-        # The kernel allows 108 bytes for the path, and gRPC uses some of them.
-        if len(os.fsencode(url.path)) > 100:
-            raise ConfigError(f"unix socket path is longer than 100 bytes: {url.path}")
+        if len(os.fsencode(url.path)) > _SOCKET_PATH_BYTES_MAX:
+            raise ConfigError(f"unix socket path is longer than {_SOCKET_PATH_BYTES_MAX} bytes: {url.path}")
     elif url.host != "localhost" and not url.host_is_ip:
         raise ConfigError(f"expected IP in URL for binding ({url})")
 
@@ -97,10 +99,13 @@ class Url:
         """The address in gRPC notation."""
         if self.is_unix:
             return f"unix:{self.path}"
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        if ":" in self.host:  # IPv6
+            return f"[{self.host}]:{self.port}"
+        return f"{self.host}:{self.port}"
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{self.path if self.is_unix else self.grpc_address}"
+        address = self.path if self.is_unix else self.grpc_address
+        return f"{self.scheme}://{address}"
 
 
 def parse_url(text: str) -> Url:
@@ -112,13 +117,15 @@ def parse_url(text: str) -> Url:
     Source: etcd client/pkg/types/urls.go NewURLs.
     """
     text = text.strip()
-    scheme, sign, rest = text.partition("://")
-    if not sign or scheme not in _SCHEMES:
+    scheme, separator, rest = text.partition("://")
+    if not separator or scheme not in _SCHEMES:
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
+
     if scheme in ("unix", "unixs"):
         if not rest:
             raise ValueError(f"URL has no socket path: {text}")
         return Url(scheme, path=rest)
+
     parts = urlsplit(text)
     try:
         port = parts.port
