@@ -58,7 +58,7 @@ class EmbeddedServer:
         self._generation = fork.generation()
         self._lock = threading.Lock()
         self._run: _Run | None = None
-        self._config("unix:///checked").validate()
+        self._config("unix:///checked").validate()  # the real URL is chosen at startup
 
     @property
     def url(self) -> str:
@@ -97,32 +97,42 @@ class EmbeddedServer:
         """
         if fork.generation() != self._generation:
             raise ForkedError("the embedded server belongs to the parent process; create a new one in the child")
+
         with self._lock:
             if self._run is not None and not self._run.alive:
                 self._run.stop()  # the server failed: its thread has exited, but its socket directory remains
                 self._run = None
             if self._run is None:
-                home = local_sockets.temporary_directory("coord-")
-                config = self._config(f"unix://{home}/s")
-                make_server = partial(Server, config, memory=self._path is None, customize_table=self._customize_table)
-                run = _Run(make_server, config.listen_client_urls[0], home)
-                finalizer = weakref.finalize(self, run.stop)
-                finalizer.atexit = False  # would run too early, before clients revoke their leases
-                _servers.add(self)
-                try:
-                    run.start()
-                except BaseException:
-                    finalizer()
-                    raise
-                self._run = run
+                self._run = self._start_run()
             return self._run.url
+
+    def _start_run(self) -> _Run:
+        """Start the server's thread, with a socket in a new directory, and wait until it is ready."""
+        home = local_sockets.temporary_directory("coord-")
+        config = self._config(f"unix://{home}/s")
+        make_server = partial(Server, config, memory=self._path is None, customize_table=self._customize_table)
+        run = _Run(make_server, config.listen_client_urls[0], home)
+
+        # Stop the server when this object is collected, or when the process exits.
+        finalizer = weakref.finalize(self, run.stop)
+        finalizer.atexit = False  # would run too early, before clients revoke their leases
+        _servers.add(self)
+
+        try:
+            run.start()
+        except BaseException:
+            finalizer()
+            raise
+        return run
 
     def stop(self) -> None:
         """Stop the server and wait for it to exit. Does nothing if it is not running, or in a forked child."""
         if fork.generation() != self._generation:
             return
+
         with self._lock:
-            run, self._run = self._run, None
+            run = self._run
+            self._run = None
         if run is not None:
             run.stop()
 
@@ -199,17 +209,22 @@ class _Run:
         """
         if fork.generation() != self._generation:
             return
-        loop, server = self.loop, self._server
+
+        # Read each attribute once, because the server's thread changes them.
+        loop = self.loop
+        server = self._server
         if loop is not None and server is not None and self._thread.is_alive():
             try:
                 loop.call_soon_threadsafe(server.request_stop)
             except RuntimeError:
                 # The loop was closed since the check above, because the server failed.
                 self.loop = None
+
         if self._thread.is_alive():
             self._thread.join(_STOP_SECONDS)
             if self._thread.is_alive():
                 raise LocalServerError(f"the embedded server did not stop within {_STOP_SECONDS:g} s")
+
         shutil.rmtree(self._home, ignore_errors=True)
 
     def _main(self) -> None:
@@ -223,7 +238,8 @@ class _Run:
 
     async def _serve(self) -> None:
         self.loop = asyncio.get_running_loop()
-        server = self._server = self._make_server()
+        server = self._make_server()
+        self._server = server
         try:
             await server.start()
             self._ready.set()

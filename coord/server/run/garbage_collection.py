@@ -23,15 +23,21 @@ class IdleGarbageCollector:
         """`calls` returns the number of calls that the server has received so far."""
         self._calls = calls
         self._last_calls = calls()
-        self._last = time.monotonic()
+        self._last_collection = time.monotonic()
 
     def check(self) -> None:
         """Collect if there have been no calls since the last check. Call this every `GC_CHECK_SECONDS`."""
-        calls, now = self._calls(), time.monotonic()
-        idle, self._last_calls = calls == self._last_calls, calls
-        if (idle and gc.get_count()[2]) or now - self._last > GC_MAX_INTERVAL:
+        calls = self._calls()
+        now = time.monotonic()
+        idle = calls == self._last_calls
+        self._last_calls = calls
+
+        # The third count is 0 if no objects have reached the oldest generation since the last full collection.
+        _, _, old_count = gc.get_count()
+        overdue = now - self._last_collection > GC_MAX_INTERVAL
+        if (idle and old_count) or overdue:
             gc.collect()
-            self._last = now
+            self._last_collection = now
 
 
 def freeze_startup_objects() -> None:

@@ -32,7 +32,7 @@ SOCKET = "server.sock"
 LINGER_SECONDS = 10.0
 """The longest that a server whose data was deleted delays its successor. It covers locks with the default TTL."""
 
-_PEER_URL = "http://localhost:2380"  # never bound; the member ID is derived from it
+_PEER_URL = "http://localhost:2380"  # only advertised, never bound
 
 
 class LocalServerFiles:
@@ -51,15 +51,18 @@ class LocalServerFiles:
         Write the PID now rather than when the server is ready. The file may still hold an earlier server's PID, which
         may have been reused, so stopping this server during startup could kill an unrelated process.
         """
-        if (lock := try_lock(self._directory / "data.lock")) is None:
+        lock = try_lock(self._directory / "data.lock")
+        if lock is None:
             return False
         self._lock = lock
+
         facts = {
             "pid": os.getpid(),
             "host": socket.gethostname(),
             "version": __version__,
             "started": round(time.time(), 3),
         }
+        # Renamed into place, so that readers never see a partial file.
         unfinished = self._directory / "server.json.new"
         unfinished.write_text(json.dumps(facts) + "\n")
         unfinished.replace(self._directory / "server.json")
@@ -77,8 +80,12 @@ class LocalServerFiles:
         Raises:
             FileNotFoundError: If one of them was deleted.
         """
-        if self._released or (self._has_data() and self.socket.exists() and self._has_lock_file()):
+        if self._released:
             return
+        if self._has_data() and self.socket.exists() and self._has_lock_file():
+            return
+
+        # `outlast_leases` needs this after the server has stopped.
         lessor = server.member.state.lessor
         self._longest_ttl = max(map(lessor.granted_ttl, lessor.ids()), default=0)
         raise FileNotFoundError(f"files in {self._directory} were deleted")
@@ -92,6 +99,7 @@ class LocalServerFiles:
         return (self._directory / "data").exists()
 
     def _has_lock_file(self) -> bool:
+        """Return whether ``data.lock`` is still the file that this process has locked."""
         try:
             return os.path.samestat(os.fstat(self._lock), (self._directory / "data.lock").stat())
         except (FileNotFoundError, NotADirectoryError):
@@ -106,10 +114,12 @@ class LocalServerFiles:
         handle = try_lock(self._directory / "start.lock")
         if handle is None:
             return False
+
         # A client may have connected since the last idle check without having sent a request yet.
         if not server.is_idle():
             unlock(handle)
             return False
+
         self._released = True
         self.socket.unlink(missing_ok=True)
         return True
@@ -135,6 +145,7 @@ def main(argv: Sequence[str]) -> int:
     if not (files.acquire() and files.wait_for_predecessor()):
         sys.stderr.write(f"another local server is using {directory}\n")
         return 1
+
     code = serve(configuration(directory), on_idle=files.release_if_idle, watchdog=files.check)
     files.outlast_leases()
     return code

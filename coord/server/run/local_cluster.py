@@ -24,6 +24,8 @@ from coord.errors import Unavailable, UsageError
 
 STOP_SECONDS: Final = 15.0
 _MEMBERS_MAX: Final = 9
+_PORT_STEP: Final = 10
+_LOG_LINES_SHOWN: Final = 5
 
 
 @dataclass(slots=True)
@@ -57,7 +59,10 @@ class MemberProcess:
     def describe_exit(self) -> str:
         """Return how the member's process has ended, and the last warnings in its log."""
         status = self.process.wait() if self.process else 0
-        how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        if status < 0:
+            how = f"was killed by signal {-status}"
+        else:
+            how = f"exited with status {status}"
         return f"member {self.name} {how}; {_log_end(self)}"
 
 
@@ -89,13 +94,21 @@ class LocalCluster:
         self._flags = list(flags)
 
     def _member(self, number: int, port: int | None) -> MemberProcess:
-        name, directory = f"m{number}", self.directory / f"m{number}"
-        if port is None and not local_sockets.NATIVE:  # gRPC cannot connect to emulated Unix sockets
-            return MemberProcess(name, f"unix://{directory}.sock", f"http://127.0.0.1:{_free_port()}", directory)
-        if port is None:
-            return MemberProcess(name, f"unix://{directory}.sock", f"unix://{directory}.peer", directory)
-        host = "http://127.0.0.1"
-        return MemberProcess(name, f"{host}:{port + 10 * number}", f"{host}:{port + 10 * number + 1}", directory)
+        """Choose the name, the URLs and the directory of a member."""
+        name = f"m{number}"
+        directory = self.directory / name
+
+        if port is not None:
+            client_port = port + _PORT_STEP * number
+            client_url = f"http://127.0.0.1:{client_port}"
+            peer_url = f"http://127.0.0.1:{client_port + 1}"
+        elif local_sockets.NATIVE:
+            client_url = f"unix://{directory}.sock"
+            peer_url = f"unix://{directory}.peer"
+        else:
+            client_url = f"unix://{directory}.sock"
+            peer_url = f"http://127.0.0.1:{_free_port()}"  # gRPC cannot connect to emulated Unix sockets
+        return MemberProcess(name=name, client_url=client_url, peer_url=peer_url, directory=directory)
 
     @property
     def url(self) -> str:
@@ -111,6 +124,8 @@ class LocalCluster:
         """
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         deadline = time.monotonic() + seconds
+
+        # Start all before waiting for any, because a member is not ready until the cluster has a quorum.
         starting = [(member, self._spawn(member)) for member in self.members if not member.running]
         for member, ready in starting:
             _wait_ready(member, ready, deadline)
@@ -120,9 +135,12 @@ class LocalCluster:
         pipe, member_end = os.pipe()
         ready: Future[bytes] = Future()
         threading.Thread(target=_read_message, args=(pipe, ready), name="coord-local-member", daemon=True).start()
-        cluster = ",".join(f"{each.name}={each.peer_url}" for each in self.members)
+
+        cluster = ",".join(f"{founder.name}={founder.peer_url}" for founder in self.members)
         command = [
-            *(sys.executable, "-m", "coord.server"),
+            sys.executable,
+            "-m",
+            "coord.server",
             f"--name={member.name}",
             f"--data-dir={member.directory}",
             f"--listen-client-urls={member.client_url}",
@@ -135,6 +153,7 @@ class LocalCluster:
         ]
         # If this process is a systemd service, a member's notifications would change the state of the service.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+
         try:
             with open(member.log, "ab") as log:
                 member.process = commands.start_child(
@@ -159,8 +178,9 @@ class LocalCluster:
         processes = [member.process for member in self.members if member.process is not None]
         for process in processes:
             if process.poll() is None:
-                resume(process.pid)
+                resume(process.pid)  # a paused member could not handle the signal
                 process.terminate()
+
         deadline = time.monotonic() + STOP_SECONDS
         for process in processes:
             try:
@@ -204,4 +224,4 @@ def _log_end(member: MemberProcess) -> str:
     """Return the last warnings in a member's log, since a temporary directory may be deleted before it is read."""
     lines = member.log.read_text("utf-8", "replace").splitlines()
     warnings = [line for line in lines if '"level":"info"' not in line]
-    return "\n".join((f"end of its log {member.log}:", *warnings[-5:]))
+    return "\n".join((f"end of its log {member.log}:", *warnings[-_LOG_LINES_SHOWN:]))

@@ -55,13 +55,16 @@ def serve(
     except OSError as error:
         sys.stderr.write(f"cannot open the log output: {error}\n")
         return 1
+
     sys.setswitchinterval(_SWITCH_SECONDS)
     processes.raise_file_limit()
+
     try:
         code, ended_by = event_loops.run(_serve(config, on_idle, watchdog), prefer_uvloop=True)
     finally:
         logs.release(handlers)
         sys.stderr.flush()
+
     if ended_by is not None:
         processes.exit_by_signal(ended_by)
     return code
@@ -77,35 +80,48 @@ async def _serve(
     """
     for warning in config.warnings:
         _log.warning(warning)
+
     received: list[signal.Signals] = []
     stopping = asyncio.Event()
     _handle_signals(received, stopping)
+
     if config.is_proxy:
-        return await _run_proxy(config, stopping), received[0] if received else None
-    code = await _run_server(Server(config, on_idle=on_idle), stopping, watchdog)
-    return code, received[0] if received and not code else None
+        code = await _run_proxy(config, stopping)
+    else:
+        code = await _run_server(Server(config, on_idle=on_idle), stopping, watchdog)
+        if code:
+            return code, None  # exiting by the signal would hide the failure
+
+    ended_by = received[0] if received else None
+    return code, ended_by
 
 
 def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> None:
+    """Make SIGTERM and SIGINT set `stopping`, and record which one arrived in `received`."""
+
     def on_signal(number: signal.Signals) -> None:
         # A second signal terminates the process immediately. Nothing is lost: acknowledged writes are on disk.
-        for one in _SIGNALS:
-            event_loops.reset_signal_handler(one)
+        for handled in _SIGNALS:
+            event_loops.reset_signal_handler(handled)
+
         received.append(number)
         _log.info("received signal; shutting down", signal=_NAMES[number])
         stopping.set()
 
-    for one in _SIGNALS:
-        event_loops.add_signal_handler(one, partial(on_signal, one))
+    for number in _SIGNALS:
+        event_loops.add_signal_handler(number, partial(on_signal, number))
 
 
 async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdog | None = None) -> int:
     """Start the server, wait until it should stop, and stop it. Return the exit code."""
     ending = asyncio.ensure_future(_first(stopping.wait(), server.wait_stopping()))
+
     loop = asyncio.get_running_loop()
-    timers = [Periodic(loop, GC_CHECK_SECONDS, IdleGarbageCollector(lambda: server.calls).check, server.fail)]
+    collector = IdleGarbageCollector(lambda: server.calls)
+    timers = [Periodic(loop, GC_CHECK_SECONDS, collector.check, server.fail)]
     if watchdog is not None:
         timers.append(Periodic(loop, _WATCHDOG_SECONDS, partial(watchdog, server), server.fail))
+
     try:
         # A signal must also interrupt startup while it is still waiting for a leader.
         await _first(server.start(), asyncio.shield(ending))
@@ -126,6 +142,7 @@ async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdo
         for timer in timers:
             timer.stop()
         ending.cancel()
+
     notify_systemd("STOPPING=1")
     try:
         await server.stop()
@@ -162,6 +179,7 @@ async def _first(*works: Awaitable[Any]) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
+
     for task in done:
         task.result()
 

@@ -65,6 +65,7 @@ def run(command: str, words: Sequence[str]) -> int:
     flags = _parse(command, words)
     handlers = logs.configure("debug" if flags.debug else "info", "json", ("default",))
     raise_file_limit()
+
     try:
         event_loops.run(_serve(command, flags))
     except (CoordError, OSError, ValueError) as error:
@@ -76,8 +77,9 @@ def run(command: str, words: Sequence[str]) -> int:
 
 
 def _parse(command: str, words: Sequence[str]) -> argparse.Namespace:
+    """Parse the command line. Exits with code 2 if it is invalid."""
     parser = argparse.ArgumentParser(
-        f"coord {command}", "%(prog)s start [flags]", _DESCRIPTIONS[command], allow_abbrev=False
+        prog=f"coord {command}", usage="%(prog)s start [flags]", description=_DESCRIPTIONS[command], allow_abbrev=False
     )
     parser.add_argument("start", choices=["start"], help=argparse.SUPPRESS)
     types: dict[str, Callable[[str], object]] = {"DURATION": _duration, "NUMBER": int, "LIST": _list}
@@ -85,6 +87,7 @@ def _parse(command: str, words: Sequence[str]) -> argparse.Namespace:
         shown = f"{text} (default: {default})" if default else text
         parser.add_argument(f"--{name}", metavar=kind, type=types.get(kind, str), default=default, help=shown)
     parser.add_argument("--debug", action="store_true", help="log more")
+
     flags = parser.parse_args(words)
     if not flags.endpoints:
         parser.error("--endpoints is empty")
@@ -106,21 +109,34 @@ def _duration(text: str) -> float:
 
 def _url(text: str, *, secure: bool) -> Url:
     """Parse an address. If it has no scheme, `secure` determines whether to use TLS."""
-    return parse_url(text if "://" in text else f"{'https' if secure else 'http'}://{text}")
+    if "://" in text:
+        return parse_url(text)
+    scheme = "https" if secure else "http"
+    return parse_url(f"{scheme}://{text}")
 
 
 async def _serve(command: str, flags: argparse.Namespace) -> None:
+    """Start a proxy, and run it until a signal arrives."""
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         event_loops.add_signal_handler(number, stopping.set)
-    url = _url(flags.listen_addr, secure=command == "grpc-proxy" and bool(flags.cert_file))
+
+    # The gateway passes TLS through, so only the gRPC proxy can have a certificate.
+    serves_tls = command == "grpc-proxy" and bool(flags.cert_file)
+    url = _url(flags.listen_addr, secure=serves_tls)
     members = await _members(flags, url)
     try:
-        proxy = TcpGateway(members) if command == "gateway" else _grpc_proxy(members, flags, url)
+        proxy: TcpGateway | GrpcProxy
+        if command == "gateway":
+            proxy = TcpGateway(members)
+        else:
+            proxy = _grpc_proxy(members, flags, url)
         await members.check()
         await proxy.start(url)
         notify_systemd("READY=1")
+
         await _maintain(members, flags, stopping)
+
         _log.info("received signal; shutting down")
         notify_systemd("STOPPING=1")
         await proxy.stop()
@@ -133,7 +149,7 @@ async def _maintain(members: Members, flags: argparse.Namespace, stopping: async
     lock = asyncio.Lock()  # a check must not use a member that was just removed
 
     async def repeat(work: Callable[[], Awaitable[None]], pause_s: float) -> None:
-        while pause_s > 0:
+        while pause_s > 0:  # 0 disables the work
             await asyncio.sleep(pause_s)
             async with lock:
                 await work()
@@ -147,9 +163,12 @@ async def _maintain(members: Members, flags: argparse.Namespace, stopping: async
 
 
 async def _members(flags: argparse.Namespace, own: Url) -> Members:
+    """Return the members of --endpoints, which must not include the proxy's address `own`."""
     security = Security(client_cert_file=flags.cert, client_key_file=flags.key, server_ca_file=flags.cacert)
     security.validate()
-    urls = [_url(each, secure=bool(flags.cacert or flags.cert)) for each in flags.endpoints]
+
+    secure = bool(flags.cacert or flags.cert)
+    urls = [_url(endpoint, secure=secure) for endpoint in flags.endpoints]
     for url in urls:
         if await addresses.reaches(url, own):
             raise ValueError(f"--endpoints contains --listen-addr, {url.grpc_address}")
@@ -157,37 +176,52 @@ async def _members(flags: argparse.Namespace, own: Url) -> Members:
 
 
 def _grpc_proxy(members: Members, flags: argparse.Namespace, url: Url) -> GrpcProxy:
+    """Validate the flags of the gRPC proxy, and create it."""
     security = Security(
-        flags.cert_file, flags.key_file, trusted_ca_file=flags.trusted_ca_file, crl_file=flags.client_crl_file
+        cert_file=flags.cert_file,
+        key_file=flags.key_file,
+        trusted_ca_file=flags.trusted_ca_file,
+        crl_file=flags.client_crl_file,
     )
     security.validate()
     if url.secure != security.has_certificate or (security.verifies_clients and not url.secure):
         raise ValueError("TLS for clients needs --cert-file, --key-file, and a --listen-addr with no scheme or https")
-    limits = TlsLimits(flags.tls_min_version, flags.tls_max_version, flags.listen_cipher_suites)
+
+    limits = TlsLimits(
+        min_version=flags.tls_min_version, max_version=flags.tls_max_version, cipher_suites=flags.listen_cipher_suites
+    )
     limits.validate()
     if flags.cert:
         _refuse_common_name(flags.cert)
-    advertised = _url(flags.advertise_client_url, secure=url.secure) if flags.advertise_client_url else None
-    if flags.namespace and advertised is None and url.host in ("0.0.0.0", "::"):
-        raise ValueError(f"--namespace needs --advertise-client-url, because clients cannot connect to {url.host}")
+
+    advertised = None
+    if flags.advertise_client_url:
+        advertised = _url(flags.advertise_client_url, secure=url.secure)
+    elif flags.namespace:
+        # A client that syncs its endpoints from the member list must not escape its namespace.
+        if url.host in ("0.0.0.0", "::"):
+            raise ValueError(f"--namespace needs --advertise-client-url, because clients cannot connect to {url.host}")
+        advertised = url
+
     return GrpcProxy(
         members,
         Certificates(security, limits),
         namespace=os.fsencode(flags.namespace),
         cache_ttl_s=flags.cache_ttl,
         request_bytes_max=flags.max_send_bytes,
-        # A client that syncs its endpoints from the member list must not escape its namespace.
-        advertised=advertised or (url if flags.namespace else None),
+        advertised=advertised,
     )
 
 
 def _refuse_common_name(path: str) -> None:
+    """Reject a client certificate with a common name, which members would take for the user of every call."""
     try:
         from cryptography import x509
     except ImportError as error:
         raise CertificateFileError(
             "--cert requires the cryptography package; install coord with its 'tls' extra"
         ) from error
+
     subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
     if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
         raise CertificateFileError(f"{path}: cert has non empty Common Name; every client could act as that user")
