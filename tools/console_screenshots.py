@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Literal
 
 import coord
 from tests.e2e.console.support import all_pages, launch_browser, sample_data, serve
 from tests.support.servers import ServerProcess
 
-VARIANTS = (("light", "light", 1280), ("dark", "dark", 1280), ("narrow", "light", 420))
+# Name, color scheme, and width in pixels.
+VARIANTS: tuple[tuple[str, Literal["light", "dark"], int], ...] = (
+    ("light", "light", 1280),
+    ("dark", "dark", 1280),
+    ("narrow", "light", 420),
+)
 
 
 def main(directory: Path) -> None:
@@ -27,18 +33,20 @@ def main(directory: Path) -> None:
                 for _ in range(3):
                     client.queue("thumbnails").put("resize")
                 page.wait_for_timeout(1000)
+
             for name, path in (*all_pages(client).items(), ("break", "locks")):
                 page.goto(url.partition("?")[0] + path)
                 page.get_by_text("Live", exact=True).wait_for()
                 if name == "break":
                     page.get_by_role("button", name="Break").first.click()
                     page.locator("dialog[open]").wait_for()
+
                 for variant, scheme, width in VARIANTS:
-                    page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
+                    page.emulate_media(color_scheme=scheme)
                     page.set_viewport_size({"width": width, "height": 800})
                     page.screenshot(path=directory / f"{name}-{variant}.png", full_page=name != "break")
     print(f"screenshots are in {directory}")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1] if sys.argv[1:] else "build/screenshots"))
+    main(Path(sys.argv[1] if len(sys.argv) > 1 else "build/screenshots"))

@@ -61,8 +61,8 @@ class Stage:
 
     def __init__(self) -> None:
         self._actors: list[subprocess.Popen[str]] = []
-        self._heard: list[tuple[float, str]] = []
-        self._news = threading.Condition()
+        self._lines: list[tuple[float, str]] = []  # what the actors printed, and when
+        self._line_added = threading.Condition()
 
     def tell(self, text: str) -> None:
         """Print a line of narration."""
@@ -82,14 +82,16 @@ class Stage:
         return child
 
     def _listen(self, child: subprocess.Popen[str]) -> None:
+        """Print and record the output of an actor until it exits."""
         if child.stdout is None:
             return
+
         for raw in child.stdout:
-            said = raw.rstrip()
-            with self._news:
-                print(f"  {time.monotonic() - _START:5.1f} s  {said}", flush=True)
-                self._heard.append((time.monotonic(), said))
-                self._news.notify_all()
+            line = raw.rstrip()
+            with self._line_added:
+                print(f"  {time.monotonic() - _START:5.1f} s  {line}", flush=True)
+                self._lines.append((time.monotonic(), line))
+                self._line_added.notify_all()
 
     def wait_for(self, text: str, *, since: float = 0.0, timeout: float = 30.0) -> float:
         """Wait until an actor prints a line that contains `text`, and return its timestamp.
@@ -98,28 +100,35 @@ class Stage:
             SystemExit: If no such line appears in time.
         """
         deadline = time.monotonic() + timeout
-        with self._news:
+        with self._line_added:
             while True:
-                for when, said in self._heard:
-                    if when >= since and text in said:
-                        return when
-                left = deadline - time.monotonic()
-                if left <= 0 or not self._news.wait(left):
+                for printed_at, line in self._lines:
+                    if printed_at >= since and text in line:
+                        return printed_at
+
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 or not self._line_added.wait(remaining):
                     raise SystemExit(f"the demo failed: no actor printed {text!r} within {timeout:g} s")
 
     def overlaps(self) -> int:
         """Count how often two actors held the lock at the same time."""
-        inside, found = 0, 0
-        for _, said in self._heard:
-            inside += (" enters" in said) - (" leaves" in said)
-            found += inside > 1
-        return found
+        holders = 0
+        overlaps = 0
+        for _, line in self._lines:
+            if " enters" in line:
+                holders += 1
+            if " leaves" in line:
+                holders -= 1
+            if holders > 1:
+                overlaps += 1
+        return overlaps
 
     def clear(self) -> None:
         """Stop all actors."""
         for child in self._actors:
             if child.poll() is None:
                 child.terminate()
+
         for child in self._actors:
             try:
                 child.wait(10)
@@ -182,6 +191,7 @@ def own_server() -> Iterator[None]:
         os.environ.update(COORD_LOCAL="1", COORD_LOCAL_DIR=str(Path(directory) / "local"))
         for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
             os.environ.pop(name, None)
+
         try:
             yield
         finally:

@@ -26,14 +26,21 @@ class Docstrings(griffe.Extension):
             return
 
         def move(item: re.Match[str]) -> str:
-            member = cls.members.get(item[1])
+            """Give an attribute its description, and return what remains of the item."""
+            name, description = item.groups()
+            member = cls.members.get(name)
             if not isinstance(member, griffe.Attribute):
-                return item[0]
-            member.docstring = member.docstring or griffe.Docstring(" ".join(item[2].split()), parent=member)
+                return item.group()
+
+            if not member.docstring:
+                member.docstring = griffe.Docstring(" ".join(description.split()), parent=member)
             return ""
 
         def remainder(section: re.Match[str]) -> str:
+            """Return the section with only the items that could not be moved."""
             items = ATTRIBUTE.sub(move, section[1])
-            return items and f"\n\nAttributes:{items}"
+            if not items:
+                return ""
+            return f"\n\nAttributes:{items}"
 
         cls.docstring.value = ATTRIBUTES.sub(remainder, cls.docstring.value)

@@ -9,12 +9,12 @@ from tools.docs.commands import commands
 
 def server_flags() -> str:
     """Return the table of the flags of ``coord server``."""
-    rows = [
-        f"| `--{flag.name}` | {f'`{flag.default}`' if flag.default else ''} | {flag.text} |"
-        for flag in FLAGS.values()
-        if flag.text
-    ]
-    return "\n".join(["| Flag | Default | Description |", "|---|---|---|", *rows])
+    rows = ["| Flag | Default | Description |", "|---|---|---|"]
+    for flag in FLAGS.values():
+        if flag.text:
+            default = f"`{flag.default}`" if flag.default else ""
+            rows.append(f"| `--{flag.name}` | {default} | {flag.text} |")
+    return "\n".join(rows)
 
 
 def define_env(env: Any) -> None:

@@ -18,7 +18,7 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from tools.generate.source import BANNER, Source, defines, path_of, source
+from tools.generate.source import BANNER, Source, defines, path_of, source, subscript_arguments
 
 PACKAGES: Final = ("coord.recipes", "coord._client")
 
@@ -40,6 +40,8 @@ RENAMED: Final = {
     "asynccontextmanager": "contextmanager",
     "run_async": "run_blocking",
 }
+
+_AWAITED_TYPES: Final = ("Awaitable", "Coroutine", "AsyncGenerator")
 
 HEADER: Final = '''"""The blocking form of `{source}`."""
 
@@ -64,7 +66,7 @@ def is_async(name: str) -> bool:
 
 def names_async(node: ast.AST) -> bool:
     """Return whether the node refers to an asyncio class."""
-    return any(isinstance(each, ast.Name) and is_async(each.id) for each in ast.walk(node))
+    return any(isinstance(child, ast.Name) and is_async(child.id) for child in ast.walk(node))
 
 
 def plain_name(name: str) -> str:
@@ -72,116 +74,167 @@ def plain_name(name: str) -> str:
     return RENAMED.get(name) or re.sub(r"^(_*)(?:Async(?=[A-Z])|async_)", r"\1", name)
 
 
-def handwritten(found: Source, name: str) -> str | None:
+def handwritten(module: Source, name: str) -> str | None:
     """Return a definition's blocking counterpart in the same module, or None if it must be generated."""
     plain = plain_name(name)
-    return next((each for each in (f"Blocking{plain}", plain) if each in found.defined), None)
+    for candidate in (f"Blocking{plain}", plain):
+        if candidate in module.defined:
+            return candidate
+    return None
 
 
-def to_generate(found: Source) -> list[ast.stmt]:
+def to_generate(module: Source) -> list[ast.stmt]:
     """Find the asyncio definitions without a handwritten counterpart, and the type variables that refer to them."""
-    return [
-        node
-        for name, node in found.defined.items()
-        if (is_async(name) and handwritten(found, name) is None)
-        or (isinstance(node, ast.Assign) and "TypeVar" in ast.unparse(node.value) and names_async(node))
-    ]
+    nodes = []
+    for name, node in module.defined.items():
+        lacks_counterpart = is_async(name) and handwritten(module, name) is None
+        is_type_variable = isinstance(node, ast.Assign) and "TypeVar" in ast.unparse(node.value)
+        if lacks_counterpart or (is_type_variable and names_async(node)):
+            nodes.append(node)
+    return nodes
 
 
 def blocking_module(name: str) -> str:
     """Map a module name such as `coord.recipes.locks.lock` to `coord.recipes._blocking.locks.lock`."""
-    package = next((each for each in PACKAGES if name.startswith(each)), name)
-    return COUNTERPARTS.get(name) or f"{package}._blocking{name.removeprefix(package)}"
+    if name in COUNTERPARTS:
+        return COUNTERPARTS[name]
+    package = next((package for package in PACKAGES if name.startswith(package)), name)
+    return f"{package}._blocking{name.removeprefix(package)}"
 
 
-def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
+def edits(module: Source, definition: ast.AST) -> Iterator[Edit]:
     """Find the edits to a definition, other than renames."""
     for node in ast.walk(definition):
         if isinstance(node, ast.FunctionDef) and "asyncio_only" in map(ast.unparse, node.decorator_list):
-            yield Edit(found.span(node.decorator_list[0])[0] - len("@"), found.span(node)[1], "")
+            decorator_start, _ = module.span(node.decorator_list[0])
+            _, end = module.span(node)
+            yield Edit(decorator_start - len("@"), end, "")
+
         elif isinstance(node, (ast.AsyncFunctionDef, ast.AsyncWith, ast.AsyncFor, ast.Await)):
-            start, _ = found.span(node)
+            start, _ = module.span(node)
             yield Edit(start, start + len("async "), "")  # the same length as "await "
+
         elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
-            start, end = found.span(node)
-            yield Edit(start, end, re.sub(r"\b(?:async (?=with|for|def)|await )", "", found.bytes[start:end].decode()))
-        elif isinstance(node, ast.Subscript) and ast.unparse(node.value) in (
-            "Awaitable",
-            "Coroutine",
-            "AsyncGenerator",
-        ):
-            yield from _result_type(found, node)
+            # A docstring, whose examples must become blocking too.
+            start, end = module.span(node)
+            docstring = module.bytes[start:end].decode()
+            yield Edit(start, end, re.sub(r"\b(?:async (?=with|for|def)|await )", "", docstring))
+
+        elif isinstance(node, ast.Subscript) and ast.unparse(node.value) in _AWAITED_TYPES:
+            yield from _result_type(module, node)
+
         elif isinstance(node, ast.ImportFrom) and node.module and any(is_async(alias.name) for alias in node.names):
+            start, end = module.span(node)
             names = ", ".join(alias.name for alias in node.names)
-            yield Edit(*found.span(node), f"from {blocking_module(node.module)} import {names}")
+            yield Edit(start, end, f"from {blocking_module(node.module)} import {names}")
 
 
-def _result_type(found: Source, node: ast.Subscript) -> Iterator[Edit]:
-    """``Coroutine[Any, Any, R]`` becomes ``R``: blocking code returns the result directly."""
-    yields = ast.unparse(node.value) == "AsyncGenerator"
-    parts = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
-    (start, end), (first, last) = found.span(node), found.span(parts[0 if yields else -1])
-    yield Edit(start, first, "Iterator[" if yields else "")
-    yield Edit(last, end, "]" if yields else "")
+def _result_type(module: Source, node: ast.Subscript) -> Iterator[Edit]:
+    """Turn ``Coroutine[Any, Any, R]`` into ``R``, and ``AsyncGenerator[T, None]`` into ``Iterator[T]``.
+
+    Only the text around the remaining argument is edited, because the argument may have edits of its own.
+    """
+    start, end = module.span(node)
+    arguments = subscript_arguments(node)
+
+    if ast.unparse(node.value) == "AsyncGenerator":
+        item_start, item_end = module.span(arguments[0])
+        yield Edit(start, item_start, "Iterator[")
+        yield Edit(item_end, end, "]")
+    else:
+        result_start, result_end = module.span(arguments[-1])
+        yield Edit(start, result_start, "")
+        yield Edit(result_end, end, "")
 
 
-def converted(found: Source, node: ast.stmt) -> str:
+def converted(module: Source, node: ast.stmt) -> str:
     """Return the blocking version of a definition."""
-    start = min(found.span(each)[0] for each in (node, *getattr(node, "decorator_list", ())))
-    start = found.bytes.rfind(b"\n", 0, start) + 1  # include the @ of a decorator
-    parts, at = [], start
-    for edit in sorted(edits(found, node)):
-        if edit.start >= at:  # otherwise it is inside a method that was left out
-            parts += [found.bytes[at : edit.start].decode(), edit.text]
-            at = edit.end
-    text = "".join([*parts, found.bytes[at : found.span(node)[1]].decode()])
-    text = text.replace("coord.aio.", "coord.").replace("object | object", "object")
-    return re.sub(r"\b\w*(?:[Aa]sync|__a)\w*", lambda word: blocking_name(found, word[0]), text)
+    decorators = getattr(node, "decorator_list", ())
+    start, _ = min(module.span(part) for part in (node, *decorators))
+    start = module.bytes.rfind(b"\n", 0, start) + 1  # include the @ of a decorator
+    _, end = module.span(node)
+
+    parts = []
+    position = start
+    for edit in sorted(edits(module, node)):
+        if edit.start >= position:  # otherwise it is inside a method that was left out
+            parts += [module.bytes[position : edit.start].decode(), edit.text]
+            position = edit.end
+    parts.append(module.bytes[position:end].decode())
+
+    # Renames apply to the whole text, including comments and docstrings.
+    text = "".join(parts).replace("coord.aio.", "coord.")
+    text = text.replace("object | object", "object")  # from `Awaitable[object] | object`
+    return re.sub(r"\b\w*(?:[Aa]sync|__a)\w*", lambda word: blocking_name(module, word.group()), text)
 
 
-def blocking_name(found: Source, name: str) -> str:
+def blocking_name(module: Source, name: str) -> str:
     """Return the blocking module's name for a name in the source module."""
-    module, original = found.imported.get(name, (found.name, name))
-    where = source(module)
-    twin = handwritten(where, original) if original in where.defined and is_async(original) else None
-    return twin or plain_name(name)
+    origin, original = module.imported.get(name, (module.name, name))
+    where = source(origin)
+    if original in where.defined and is_async(original):
+        return handwritten(where, original) or plain_name(name)
+    return plain_name(name)
 
 
-def imports(found: Source) -> Iterator[str]:
-    """Return every import that the blocking definitions may need. Unused ones are removed later."""
-    yield from (ast.unparse(node) for node in found.tree.body if isinstance(node, ast.Import))
-    for_types = {alias.asname or alias.name for node in found.for_types for alias in node.names}
-    for local, (origin, name) in found.imported.items():
-        where, plain = source(origin), blocking_name(found, local)
-        generated = is_async(name) and (
-            origin in COUNTERPARTS or (origin.startswith(PACKAGES) and not handwritten(where, name))
-        )
-        module = blocking_module(origin) if generated else origin
-        if module in ("__future__", blocking_module(found.name)):
+def blocking_origin(origin: str, name: str) -> str:
+    """Return the module that has the blocking form of a name in the module `origin`."""
+    if not is_async(name):
+        return origin
+
+    is_generated = origin.startswith(PACKAGES) and not handwritten(source(origin), name)
+    if is_generated or origin in COUNTERPARTS:
+        return blocking_module(origin)
+    return origin
+
+
+def imports(module: Source) -> Iterator[str]:
+    """Yield every import that the blocking definitions may need. Unused ones are removed later."""
+    for node in module.tree.body:
+        if isinstance(node, ast.Import):
+            yield ast.unparse(node)
+
+    for_types = {alias.asname or alias.name for node in module.for_types for alias in node.names}
+    for local, (origin, name) in module.imported.items():
+        provider = blocking_origin(origin, name)
+        if provider in ("__future__", blocking_module(module.name)):
             continue
-        converts = is_async(name) or name in RENAMED
-        line = f"from {module} import {plain if converts else name}"
-        line += "" if converts or name == local else f" as {local}"
-        yield f"if TYPE_CHECKING:\n    {line}" if local in for_types else line
-    made = {name for node in to_generate(found) for name in defines(node)}
-    yield from (f"from {found.name} import {name}" for name in found.defined if name not in made)
+
+        if is_async(name) or name in RENAMED:
+            line = f"from {provider} import {blocking_name(module, local)}"
+        elif name == local:
+            line = f"from {provider} import {name}"
+        else:
+            line = f"from {provider} import {name} as {local}"
+
+        if local in for_types:
+            line = f"if TYPE_CHECKING:\n    {line}"
+        yield line
+
+    # Whatever is not generated comes from the source module.
+    generated = {name for node in to_generate(module) for name in defines(node)}
+    for name in module.defined:
+        if name not in generated:
+            yield f"from {module.name} import {name}"
 
 
-def module_text(found: Source) -> str:
+def module_text(module: Source) -> str:
     """Return the unformatted source of the blocking module."""
-    lines = sorted(imports(found), key=lambda line: line.startswith("if "))
-    definitions = [converted(found, node) for node in to_generate(found)]
-    return BANNER + HEADER.format(source=found.name) + "\n".join(lines) + "\n\n" + "\n\n\n".join(definitions) + "\n"
+    lines = sorted(imports(module), key=lambda line: line.startswith("if "))  # imports for type checkers come last
+    definitions = [converted(module, node) for node in to_generate(module)]
+    return BANNER + HEADER.format(source=module.name) + "\n".join(lines) + "\n\n" + "\n\n\n".join(definitions) + "\n"
 
 
 def modules() -> Iterator[tuple[str, str]]:
     """Yield the name and text of each blocking module and of the packages that contain them."""
     for package in PACKAGES:
         folder = path_of(package).parent
-        for path in sorted(each.relative_to(folder) for each in folder.rglob("[!_]*.py")):
+        for path in sorted(file.relative_to(folder) for file in folder.rglob("[!_]*.py")):
             name = ".".join((package, *path.with_suffix("").parts))
-            if "_blocking" not in path.parts and name not in COUNTERPARTS and to_generate(source(name)):
-                yield blocking_module(name), module_text(source(name))
-                for parent in path.parents:
-                    marker = ".".join((package, "_blocking", *parent.parts, "__init__"))
-                    yield marker, BANNER + '"""Blocking forms of asyncio classes."""\n'
+            if "_blocking" in path.parts or name in COUNTERPARTS or not to_generate(source(name)):
+                continue
+
+            yield blocking_module(name), module_text(source(name))
+            for parent in path.parents:
+                marker = ".".join((package, "_blocking", *parent.parts, "__init__"))
+                yield marker, BANNER + '"""Blocking forms of asyncio classes."""\n'

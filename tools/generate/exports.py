@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -34,12 +33,12 @@ Origins = dict[str, tuple[str, str]]
 
 def origins(module: str) -> Origins:
     """Read the imports that a public module has for type checkers."""
-    found: Origins = {}
+    exported: Origins = {}
     for node in source(module).for_types:
         for alias in node.names:
-            found[alias.asname or alias.name] = (node.module or "", alias.name)
-    found.pop("aio", None)
-    return dict(sorted(found.items()))
+            exported[alias.asname or alias.name] = (node.module or "", alias.name)
+    exported.pop("aio", None)
+    return dict(sorted(exported.items()))
 
 
 def asyncio_counterpart(module: str, name: str) -> tuple[str, str]:
@@ -48,20 +47,31 @@ def asyncio_counterpart(module: str, name: str) -> tuple[str, str]:
         return "coord._api.aio_functions", name
     if module == "coord._client.default_client.blocking" and name in source("coord._client.default_client.aio").defined:
         return "coord._client.default_client.aio", name
+
     plain = module.replace("._blocking", "")
-    return (plain, f"Async{name}") if f"Async{name}" in source(plain).defined else (module, name)
+    if f"Async{name}" in source(plain).defined:
+        return plain, f"Async{name}"
+    return module, name
+
+
+def import_line(module: str, original: str, name: str) -> str:
+    """Return the statement that imports a definition under its public name."""
+    if original == name:
+        return f"from {module} import {name}"
+    return f"from {module} import {original} as {name}"
 
 
 def modules() -> Iterator[tuple[str, str]]:
     """Yield the name and text of `coord.aio`, of `coord.types` and of the table."""
     blocking = origins("coord")
     aio = {name: asyncio_counterpart(*origin) for name, origin in blocking.items()}
-    public = {"coord": blocking, "coord.aio": aio, "coord.types": public_types([*blocking.values(), *aio.values()])}
+    types = public_types([*blocking.values(), *aio.values()])
+    public = {"coord": blocking, "coord.aio": aio, "coord.types": types}
+
     for module, summary in SUMMARIES.items():
-        imports = (f"    from {where} import {made} as {name}" for name, (where, made) in public[module].items())
+        imports = [f"    {import_line(where, original, name)}" for name, (where, original) in public[module].items()]
         text = LAZY_MODULE.format(summary=summary, imports="\n".join(imports), names=list(public[module]))
-        yield module, BANNER + re.sub(r"import (\w+) as \1\b", r"import \1", text)
-    yield (
-        "coord._api.exports",
-        f'{BANNER}"""Where the names of the public modules are defined."""\n\nORIGINS = {public}',
-    )
+        yield module, BANNER + text
+
+    table = f'"""Where the names of the public modules are defined."""\n\nORIGINS = {public}'
+    yield "coord._api.exports", BANNER + table

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tools.generate.blocking import blocking_module, plain_name
-from tools.generate.source import BANNER, Source, source
+from tools.generate.source import BANNER, Source, names_in, source
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -38,127 +38,197 @@ def table(name: str) -> Any:
     return ast.literal_eval(node.value)
 
 
-def origin(found: Source, name: str) -> tuple[Source, str]:
-    """Return the module that defines a name which `found` uses, and the name there."""
-    module, original = found.imported.get(name, (found.name, name))
-    return source(module), original
+def origin(module: Source, name: str) -> tuple[Source, str]:
+    """Return the module that defines a name which `module` uses, and the name there."""
+    where, original = module.imported.get(name, (module.name, name))
+    return source(where), original
 
 
-def is_type_variable(found: Source, name: str) -> bool:
-    """Whether a name that `found` uses is a `TypeVar` or a `ParamSpec`."""
-    where, original = origin(found, name)
-    code = ast.unparse(where.defined[original]) if original in where.defined else ""
+def is_type_variable(module: Source, name: str) -> bool:
+    """Return whether a name that `module` uses is a `TypeVar` or a `ParamSpec`."""
+    where, original = origin(module, name)
+    if original not in where.defined:
+        return False
+    code = ast.unparse(where.defined[original])
     return f"{original} = TypeVar(" in code or f"{original} = ParamSpec(" in code
 
 
 class Imports:
-    """The imports that the annotations of a generated module need."""
+    """The imports that the annotations of a generated module need.
+
+    Attributes:
+        lines: The import statements, without ``as``, by local name.
+    """
 
     def __init__(self) -> None:
         self.lines: dict[str, str] = {}
 
-    def add(self, found: Source, name: str) -> str:
-        """Import a name that `found` uses; return its local name, with a numeric suffix if there is a conflict."""
-        if hasattr(builtins, name) and name not in found.defined and name not in found.imported:
+    def add(self, module: Source, name: str) -> str:
+        """Import a name that `module` uses; return its local name, with a numeric suffix if there is a conflict."""
+        if hasattr(builtins, name) and name not in module.defined and name not in module.imported:
             return name
-        where, original = origin(found, name)
-        is_module = where is found and name not in found.defined
-        line = f"import {name}" if is_module else f"from {where.name} import {original}"
-        candidates = (f"{original}{number or ''}" for number in range(99))
-        local = next(each for each in candidates if self.lines.get(each, line) == line)
+
+        where, original = origin(module, name)
+        if where is module and name not in module.defined:  # it can only be the name of a module
+            line = f"import {name}"
+        else:
+            line = f"from {where.name} import {original}"
+
+        local = original
+        suffix = 0
+        while local in self.lines and self.lines[local] != line:
+            suffix += 1
+            local = f"{original}{suffix}"
         self.lines[local] = line
         return local
 
-    def localize(self, found: Source, annotation: ast.expr, variable: str | None) -> ast.expr:
-        """Rewrite an annotation of `found` with local names, and with `variable` in place of type variables."""
+    def localize(self, module: Source, annotation: ast.expr, variable: str | None = None) -> ast.expr:
+        """Rewrite an annotation of `module` with local names, and with `variable` in place of type variables."""
         annotation = copy.deepcopy(annotation)
         for node in ast.walk(annotation):
-            if isinstance(node, ast.Name):
-                node.id = variable if variable and is_type_variable(found, node.id) else self.add(found, node.id)
+            if not isinstance(node, ast.Name):
+                continue
+            if variable and is_type_variable(module, node.id):
+                node.id = variable
+            else:
+                node.id = self.add(module, node.id)
         return annotation
 
     def block(self) -> str:
         """Return the import statements."""
-        lines = (line if line.endswith(f" {local}") else f"{line} as {local}" for local, line in self.lines.items())
-        return "if TYPE_CHECKING:\n" + textwrap.indent("\n".join(lines), "    ")
+        statements = []
+        for local, line in self.lines.items():
+            if line.endswith(f" {local}"):
+                statements.append(line)
+            else:
+                statements.append(f"{line} as {local}")
+        return "if TYPE_CHECKING:\n" + textwrap.indent("\n".join(statements), "    ")
 
 
-def constructor(found: Source, owner: ast.ClassDef, imports: Imports) -> tuple[Source, Function, str | None]:
+def constructor(module: Source, owner: ast.ClassDef, imports: Imports) -> tuple[Source, Function, str | None]:
     """Find `__init__` in the class or its first bases. Also return the type argument passed to that base."""
     variable = None
-    while not (own := [node for node in owner.body if isinstance(node, Function) and node.name == "__init__"]):
+    while True:
+        own = [node for node in owner.body if isinstance(node, Function) and node.name == "__init__"]
+        if own:
+            return module, own[-1], variable  # any earlier ones are overloads
+
         base = owner.bases[0]
         if isinstance(base, ast.Subscript):
-            variable, base = variable or ast.unparse(imports.localize(found, base.slice, None)), base.value
-        found, name = origin(found, ast.unparse(base))
-        parent = found.defined[name]
+            if variable is None:
+                variable = ast.unparse(imports.localize(module, base.slice))
+            base = base.value
+
+        module, name = origin(module, ast.unparse(base))
+        parent = module.defined[name]
         assert isinstance(parent, ast.ClassDef)
         owner = parent
-    return found, own[-1], variable
 
 
-def literal(found: Source, default: ast.expr) -> ast.expr:
+def literal(module: Source, default: ast.expr) -> ast.expr:
     """Replace a constant with its value, which is more useful in a signature."""
-    if isinstance(default, ast.Name) and default.id != "DEFAULT":
-        where, name = origin(found, default.id)
-        if isinstance(node := where.defined.get(name), ast.Assign | ast.AnnAssign) and node.value is not None:
-            return literal(where, node.value)
+    if not isinstance(default, ast.Name) or default.id == "DEFAULT":
+        return default
+
+    where, name = origin(module, default.id)
+    node = where.defined.get(name)
+    if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+        return literal(where, node.value)
     return default
 
 
-def signature(found: Source, name: str, imports: Imports) -> tuple[ast.arguments, str]:
+def replace_defaults(module: Source, parameters: ast.arguments) -> None:
+    """Apply `literal` to the defaults of all parameters."""
+    parameters.defaults = [literal(module, default) for default in parameters.defaults]
+    # This list has None for each keyword-only parameter without a default.
+    parameters.kw_defaults = [literal(module, default) if default else None for default in parameters.kw_defaults]
+
+
+def class_annotation(module: Source, node: ast.ClassDef, imports: Imports) -> str:
+    """Return the type of a class's instances, with the type variables that its bases use."""
+    names = sorted(set(names_in(node.bases)))
+    variables = [imports.add(module, name) for name in names if is_type_variable(module, name)]
+
+    annotation = imports.add(module, node.name)
+    if variables:
+        annotation += f"[{', '.join(variables)}]"
+    return annotation
+
+
+def signature(module: Source, name: str, imports: Imports) -> tuple[ast.arguments, str]:
     """Return the parameters of a recipe, beginning with the client, and its return type."""
-    node, where, variable = found.defined[name], found, None
+    node = module.defined[name]
     if isinstance(node, ast.ClassDef):
-        where, function, variable = constructor(found, node, imports)
-        names = {each.id for base in node.bases for each in ast.walk(base) if isinstance(each, ast.Name)}
-        generic = [imports.add(found, each) for each in sorted(names) if is_type_variable(found, each)]
-        result = imports.add(found, name) + (f"[{', '.join(generic)}]" if generic else "")
+        where, function, variable = constructor(module, node, imports)
+        result = class_annotation(module, node, imports)
     else:
         assert isinstance(node, Function) and node.returns is not None
-        function, result = node, ast.unparse(imports.localize(found, node.returns, None))
+        where = module
+        function = node
+        variable = None
+        result = ast.unparse(imports.localize(module, node.returns))
+
     parameters = copy.deepcopy(function.args)
-    parameters.args = [each for each in parameters.args if each.arg != "self"]
-    parameters.defaults = [literal(where, each) for each in parameters.defaults]
-    parameters.kw_defaults = [each and literal(where, each) for each in parameters.kw_defaults]
-    for each in ast.walk(parameters):
-        if isinstance(each, ast.arg) and each.annotation is not None:
-            each.annotation = imports.localize(where, each.annotation, variable)
+    parameters.args = [parameter for parameter in parameters.args if parameter.arg != "self"]
+    replace_defaults(where, parameters)
+    for child in ast.walk(parameters):
+        if isinstance(child, ast.arg) and child.annotation is not None:
+            child.annotation = imports.localize(where, child.annotation, variable)
     return parameters, result
 
 
 def arguments(parameters: ast.arguments) -> Iterator[str]:
     """Yield the arguments that forward these parameters."""
-    yield from (each.arg for each in parameters.args)
-    yield from (f"*{each.arg}" for each in [parameters.vararg] if each)
-    yield from (f"{each.arg}={each.arg}" for each in parameters.kwonlyargs)
-    yield from (f"**{each.arg}" for each in [parameters.kwarg] if each)
+    for parameter in parameters.args:
+        yield parameter.arg
+    if parameters.vararg:
+        yield f"*{parameters.vararg.arg}"
+    for parameter in parameters.kwonlyargs:
+        yield f"{parameter.arg}={parameter.arg}"
+    if parameters.kwarg:
+        yield f"**{parameters.kwarg.arg}"
+
+
+def find_recipe(name: str, *, blocking: bool) -> tuple[Source, str]:
+    """Return the module and the name of the class or function that implements an entry of the table."""
+    module, _, recipe = f"coord.recipes.{table('RECIPES')[name]}".rpartition(".")
+    if blocking:
+        return source(blocking_module(module)), plain_name(recipe)
+    return source(module), recipe
 
 
 def definition(name: str, imports: Imports, *, blocking: bool, method: bool) -> str:
     """Return the code of one function or method."""
-    module, _, recipe = f"coord.recipes.{table('RECIPES')[name]}".rpartition(".")
-    found, recipe = (source(blocking_module(module)), plain_name(recipe)) if blocking else (source(module), recipe)
-    node = found.defined[recipe]
+    module, recipe = find_recipe(name, blocking=blocking)
+    node = module.defined[recipe]
     assert isinstance(node, Function | ast.ClassDef)
-    parameters, result = signature(found, recipe, imports)
+    parameters, result = signature(module, recipe, imports)
     docstring = ast.get_docstring(node) or ""
+
+    # A method passes its own client to the recipe, and a function passes the default client.
     if method:
         parameters.args[0].arg = "self"
         passed = list(arguments(parameters))
-        docstring = f"{docstring.splitlines()[0]}\n\nSee `coord{'' if blocking else '.aio'}.{name}`."
+        package = "coord" if blocking else "coord.aio"
+        docstring = f"{docstring.splitlines()[0]}\n\nSee `{package}.{name}`."
     else:
         del parameters.args[0]
-        passed = ["default" if name in table("DECORATORS") else "default_or_later()", *arguments(parameters)]
-    keyword, wait = ("async ", "await ") if isinstance(node, ast.AsyncFunctionDef) else ("", "")
-    if wait and not method:
-        keyword = f"@checked\n{keyword}"
-    docstring = docstring.replace("\\", "\\\\").replace('"""', '\\"""')
-    result_of = f"{wait}{recipe}({', '.join(passed)})"
+        client = "default" if name in table("DECORATORS") else "default_or_later()"
+        passed = [client, *arguments(parameters)]
+
+    head = f"def {name}({ast.unparse(parameters)}) -> {result}:"
+    call = f"{recipe}({', '.join(passed)})"
+    if isinstance(node, ast.AsyncFunctionDef):
+        head = f"async {head}"
+        call = f"await {call}"
+        if not method:  # the methods' class derives from `Checked`
+            head = f"@checked\n{head}"
     if not method and name in table("LOCKS"):
-        result_of += "._decorating_for(default)"
-    body = f'"""{docstring}\n"""\nfrom {found.name} import {recipe}\n\nreturn {result_of}\n'
-    return f"{keyword}def {name}({ast.unparse(parameters)}) -> {result}:\n{textwrap.indent(body, '    ')}"
+        call += "._decorating_for(default)"
+
+    docstring = docstring.replace("\\", "\\\\").replace('"""', '\\"""')
+    body = f'"""{docstring}\n"""\nfrom {module.name} import {recipe}\n\nreturn {call}\n'
+    return f"{head}\n{textwrap.indent(body, '    ')}"
 
 
 def module_text(*, blocking: bool, method: bool) -> str:
@@ -166,14 +236,20 @@ def module_text(*, blocking: bool, method: bool) -> str:
     imports = Imports()
     body = "\n\n".join(definition(name, imports, blocking=blocking, method=method) for name in table("RECIPES"))
     kind = "blocking" if blocking else "asyncio"
+
     if method:
         head = HEADER.format(summary=f"The recipes as methods of the {kind} client.")
         head += "from coord._core.misuse import Checked\n"
-        owner = f'class {"" if blocking else "Async"}Recipes(Checked):\n    """The recipes of a client."""\n\n'
+        class_name = "Recipes" if blocking else "AsyncRecipes"
+        owner = f'class {class_name}(Checked):\n    """The recipes of a client."""\n\n'
         return f"{BANNER}{head}\n{imports.block()}\n\n{owner}{textwrap.indent(body, '    ')}"
+
     head = HEADER.format(summary=f"The recipes as functions of the default {kind} client.")
-    head += f"from coord._client.default_client.{'blocking' if blocking else 'aio'} import default, default_or_later\n"
-    head += "" if blocking else "from coord._core.misuse import checked\n"
+    if blocking:
+        head += "from coord._client.default_client.blocking import default, default_or_later\n"
+    else:
+        head += "from coord._client.default_client.aio import default, default_or_later\n"
+        head += "from coord._core.misuse import checked\n"
     return f"{BANNER}{head}\n{imports.block()}\n\n{body}"
 
 

@@ -6,7 +6,7 @@ import ast
 from collections.abc import Collection, Iterable, Iterator
 
 from tools.generate.functions import Function, is_type_variable, origin
-from tools.generate.source import Source, source
+from tools.generate.source import Source, names_in, source, subscript_arguments
 
 Origin = tuple[str, str]
 """The module of a definition, and its name there."""
@@ -20,47 +20,64 @@ def is_public(name: str) -> bool:
 def visible_types(node: ast.stmt) -> Iterator[ast.expr]:
     """Yield the user-visible types of a function, a class's members or a type alias."""
     if isinstance(node, Function):
-        parameters = (each for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.arg != "self")
-        yield from filter(None, (each.annotation for each in parameters if each is not node.args.kwarg))
-        yield from filter(None, [node.returns])
+        parameters = [child for child in ast.walk(node.args) if isinstance(child, ast.arg)]
+        for parameter in parameters:
+            if parameter.annotation and parameter.arg != "self" and parameter is not node.args.kwarg:
+                yield parameter.annotation
+        if node.returns:
+            yield node.returns
+
     elif isinstance(node, ast.ClassDef):
         for member in node.body:
             if isinstance(member, Function) and is_public(member.name):
                 yield from visible_types(member)
             elif isinstance(member, ast.AnnAssign) and is_public(ast.unparse(member.target)):
                 yield member.annotation
+
     elif isinstance(node, ast.Assign):
         yield node.value
 
 
-def names_in(nodes: Iterable[ast.expr]) -> list[str]:
-    """Return the names that occur in the expressions."""
-    return [each.id for node in nodes for each in ast.walk(node) if isinstance(each, ast.Name)]
+def type_arguments(module: Source, base: ast.expr) -> dict[Origin, ast.expr]:
+    """Map the type variables of a base class to the arguments that it is given; empty if it has none."""
+    if not isinstance(base, ast.Subscript):
+        return {}
 
-
-def type_arguments(found: Source, base: ast.Subscript) -> dict[Origin, ast.expr]:
-    """Map the type variables of a generic base class to the arguments that it is given."""
-    where, name = origin(found, ast.unparse(base.value))
+    where, name = origin(module, ast.unparse(base.value))
     bases = reversed(getattr(where.defined.get(name), "bases", []))  # `Generic` comes last and determines the order
-    variables = dict.fromkeys(origin(where, each) for each in names_in(bases) if is_type_variable(where, each))
-    arguments = base.slice.elts if isinstance(base.slice, ast.Tuple) else [base.slice]
-    return {(module.name, each): given for (module, each), given in zip(variables, arguments, strict=False)}
+    variables: list[Origin] = []
+    for used in names_in(bases):
+        definer, original = origin(where, used)
+        if is_type_variable(where, used) and (definer.name, original) not in variables:
+            variables.append((definer.name, original))
+
+    return dict(zip(variables, subscript_arguments(base), strict=False))
 
 
-def mentioned(found: Source, name: str) -> Iterator[Origin]:
+def mentioned(module: Source, name: str) -> Iterator[Origin]:
     """Yield coord's types and type variables in the public signatures of a definition, including inherited ones."""
 
     def resolve(hints: Iterable[ast.expr]) -> Iterator[Origin]:
-        origins = (origin(found, each) for each in names_in(hints))
-        return ((where.name, original) for where, original in origins if original in where.defined)
+        for used in names_in(hints):
+            where, original = origin(module, used)
+            if original in where.defined:
+                yield where.name, original
 
-    node = found.defined.get(name)
-    if node is not None and not is_type_variable(found, name):  # its bound is an internal base class
+    node = module.defined.get(name)
+    if node is not None and not is_type_variable(module, name):  # its bound is an internal base class
         yield from resolve(visible_types(node))
-    for base in node.bases if isinstance(node, ast.ClassDef) else ():
-        arguments = type_arguments(found, base) if isinstance(base, ast.Subscript) else {}
-        for inherited in mentioned(*origin(found, names_in([base])[0])):
-            yield from resolve([arguments[inherited]]) if inherited in arguments else [inherited]
+    if not isinstance(node, ast.ClassDef):
+        return
+
+    # Where a base mentions one of its type variables, users see the argument that this class gives for it.
+    for base in node.bases:
+        arguments = type_arguments(module, base)
+        base_module, base_name = origin(module, names_in([base])[0])
+        for inherited in mentioned(base_module, base_name):
+            if inherited in arguments:
+                yield from resolve([arguments[inherited]])
+            else:
+                yield inherited
 
 
 def public_types(roots: Collection[Origin]) -> dict[str, Origin]:
@@ -69,19 +86,18 @@ def public_types(roots: Collection[Origin]) -> dict[str, Origin]:
     Raises:
         SystemExit: If two of them have the same name.
     """
-    pending, reached = list(roots), set[Origin]()
+    pending = list(roots)
+    reached: set[Origin] = set()
     while pending:
         module, name = pending.pop()
         new = set(mentioned(source(module), name)) - reached
         reached |= new
         pending += new
+
     types: dict[str, Origin] = {}
     for module, name in sorted(reached - set(roots)):
-        if (
-            module in ("coord.errors", "coord.events")
-            or name in source("coord.ops").imported
-            or is_type_variable(source(module), name)
-        ):
+        has_public_name = module in ("coord.errors", "coord.events") or name in source("coord.ops").imported
+        if has_public_name or is_type_variable(source(module), name):
             continue
         if name in types:
             raise SystemExit(f"two public types are named {name}: in {types[name][0]} and in {module}")

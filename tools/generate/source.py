@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -16,34 +17,40 @@ drafts: Final[dict[str, str]] = {}
 
 
 class Source:
-    """A module, with the names that it defines and imports."""
+    """A module, with the names that it defines and imports.
+
+    Attributes:
+        defined: The module-level statements, by the name that they define.
+        for_types: The imports under ``if TYPE_CHECKING``.
+        imported: The module and the original name of each name that ``from … import`` provides.
+    """
 
     def __init__(self, name: str, text: str) -> None:
         self.name = name
         self.bytes = text.encode()
         self.tree = ast.parse(self.bytes)
         self.defined = {name: node for node in self.tree.body for name in defines(node)}
-        self.for_types = [
-            node
-            for block in self.tree.body
-            if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
-            for node in block.body
-            if isinstance(node, ast.ImportFrom)
-        ]
-        self.imported = {
-            alias.asname or alias.name: (node.module or "", alias.name)
-            for node in (*self.tree.body, *self.for_types)
-            if isinstance(node, ast.ImportFrom)
-            for alias in node.names
-        }
-        self._lines = [0]
+
+        self.for_types: list[ast.ImportFrom] = []
+        for block in self.tree.body:
+            if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING":
+                self.for_types += [node for node in block.body if isinstance(node, ast.ImportFrom)]
+
+        self.imported: dict[str, tuple[str, str]] = {}
+        for node in (*self.tree.body, *self.for_types):
+            if isinstance(node, ast.ImportFrom):
+                for alias in node.names:
+                    self.imported[alias.asname or alias.name] = (node.module or "", alias.name)
+
+        self._line_offsets = [0]
         for line in self.bytes.splitlines(keepends=True):
-            self._lines.append(self._lines[-1] + len(line))
+            self._line_offsets.append(self._line_offsets[-1] + len(line))
 
     def span(self, node: ast.expr | ast.stmt) -> tuple[int, int]:
-        """Return the start and end offsets of a node."""
-        end = self._lines[(node.end_lineno or 0) - 1] + (node.end_col_offset or 0)
-        return self._lines[node.lineno - 1] + node.col_offset, end
+        """Return the start and end offsets of a node in `bytes`."""
+        start = self._line_offsets[node.lineno - 1] + node.col_offset
+        end = self._line_offsets[(node.end_lineno or 0) - 1] + (node.end_col_offset or 0)
+        return start, end
 
 
 def defines(node: ast.stmt) -> list[str]:
@@ -51,20 +58,39 @@ def defines(node: ast.stmt) -> list[str]:
     if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return [node.name]
     if isinstance(node, ast.If):
-        return [name for each in (*node.body, *node.orelse) for name in defines(each)]
-    targets = node.targets if isinstance(node, ast.Assign) else [node.target] if isinstance(node, ast.AnnAssign) else []
-    return [target.id for target in targets if isinstance(target, ast.Name)]
+        return [name for statement in (*node.body, *node.orelse) for name in defines(statement)]
+    if isinstance(node, ast.Assign):
+        return [target.id for target in node.targets if isinstance(target, ast.Name)]
+    if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+        return [node.target.id]
+    return []
+
+
+def names_in(nodes: Iterable[ast.expr]) -> list[str]:
+    """Return the names that occur in the expressions."""
+    return [child.id for node in nodes for child in ast.walk(node) if isinstance(child, ast.Name)]
+
+
+def subscript_arguments(node: ast.Subscript) -> list[ast.expr]:
+    """Return the expressions between the brackets, such as ``K`` and ``V`` for ``dict[K, V]``."""
+    if isinstance(node.slice, ast.Tuple):
+        return node.slice.elts
+    return [node.slice]
 
 
 def path_of(name: str) -> Path:
     """Return the file of a module, whether or not it exists."""
     path = ROOT / name.replace("coord.recipes", "recipes").replace(".", "/")
-    return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    if path.is_dir():
+        return path / "__init__.py"
+    return path.with_suffix(".py")
 
 
 @cache
 def source(name: str) -> Source:
     """Parse a module of coord. Other modules appear empty."""
-    if name in drafts or not name.startswith("coord") or not path_of(name).exists():
-        return Source(name, drafts.get(name, ""))
+    if name in drafts:
+        return Source(name, drafts[name])
+    if not name.startswith("coord") or not path_of(name).exists():
+        return Source(name, "")
     return Source(name, path_of(name).read_text(encoding="utf-8"))

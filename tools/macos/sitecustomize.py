@@ -30,18 +30,24 @@ LINUX_ONLY = {
 F_FULLFSYNC = 51
 LOCAL_PEERPID = (0, 2)
 
-real_fcntl, real_getsockopt, peer_credentials = fcntl.fcntl, socket.socket.getsockopt, socket.SO_PEERCRED
+real_fcntl = fcntl.fcntl
+real_getsockopt = socket.socket.getsockopt
+peer_credentials = socket.SO_PEERCRED
 
 
 def fcntl_with_full_sync(descriptor: Any, command: int, *arguments: Any) -> Any:
     """Implement F_FULLFSYNC."""
-    return os.fsync(descriptor) if command == F_FULLFSYNC else real_fcntl(descriptor, command, *arguments)
+    if command == F_FULLFSYNC:
+        return os.fsync(descriptor)
+    return real_fcntl(descriptor, command, *arguments)
 
 
 def getsockopt_with_peer_pid(self: socket.socket, *arguments: Any) -> Any:
     """Implement LOCAL_PEERPID."""
     if arguments == LOCAL_PEERPID:
-        return struct.unpack("3i", real_getsockopt(self, socket.SOL_SOCKET, peer_credentials, 12))[0]
+        credentials = real_getsockopt(self, socket.SOL_SOCKET, peer_credentials, struct.calcsize("3i"))
+        pid, _uid, _gid = struct.unpack("3i", credentials)
+        return pid
     return real_getsockopt(self, *arguments)
 
 
@@ -49,18 +55,24 @@ def hide_linux(event: str, arguments: tuple[Any, ...]) -> None:
     """Block abstract sockets, and access to /proc from anything but psutil."""
     if event == "socket.bind" and arguments[1][:1] in ("\0", b"\0"):
         raise FileNotFoundError(errno.ENOENT, "macOS has no abstract sockets")
+
     is_proc = event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc")
     if is_proc and not sys._getframe(1).f_globals.get("__name__", "").startswith("psutil"):
         raise FileNotFoundError(errno.ENOENT, "macOS has no /proc", arguments[0])
 
 
 sysconfig.get_config_vars()  # loads a module that is named after the platform
+
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         vars(module).pop(name, None)
+
 vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=fcntl_with_full_sync)
 socket.socket.getsockopt = getsockopt_with_peer_pid  # type: ignore[method-assign, assignment]  # the point of this file
-sys.modules["_scproxy"] = proxies = types.ModuleType("_scproxy")  # urllib imports it on macOS
+
+proxies = types.ModuleType("_scproxy")  # urllib imports it on macOS
+sys.modules["_scproxy"] = proxies
 vars(proxies).update(_get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False})
+
 sys.addaudithook(hide_linux)
 vars(sys)["platform"] = "darwin"
