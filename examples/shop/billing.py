@@ -30,6 +30,7 @@ name, address = sys.argv[1:]
 logging.basicConfig(level=logging.INFO, format=f"{name} %(levelname)s %(name)s: %(message)s")
 coord.exit_on_sigterm()
 threading.current_thread().name = name  # shown next to the holder
+
 with coord.register("billing", address, id=name), coord.config("/shop/", Settings, author=name):
     threading.Thread(target=lead, name=name, daemon=True).start()
     while not coord.event("invoices-written").is_set():

@@ -38,13 +38,18 @@ def wait_until(condition: Callable[[], object]) -> None:
 def holds_invoices(pid: int) -> bool:
     """Return whether a process holds the lock while another one waits."""
     locks = coord.default_client().lock_graph("invoices").locks
-    return any(lock.holders[0].owner.pid == pid and len(lock.contenders) > 1 for lock in locks)
+    for lock in locks:
+        if lock.holders[0].owner.pid == pid and len(lock.contenders) > 1:
+            return True
+    return False
 
 
 def stage(stack: ExitStack) -> None:
     """Place a bad order, change a setting, and let the leader hang and die while it holds a lock."""
     # Workers cannot parse an item name that contains a space, so this order becomes a dead job.
     coord.queue("orders").put(f"{coord.counter('orders').add()} gift card 100")
+
+    # The first instance starts alone, so that it is elected.
     coord.event("invoices-written").clear()
     election = coord.election("billing-leader")
     leader = start(stack, sys.executable, "billing.py", "billing-1", "127.0.0.1:9001")
@@ -52,9 +57,12 @@ def stage(stack: ExitStack) -> None:
     for number in (2, 3):
         start(stack, sys.executable, "billing.py", f"billing-{number}", f"127.0.0.1:900{number}")
     wait_until(lambda: len(election.candidates()) == 3 and coord.queue("orders").dead())
+
+    # The billing service accepts a discount of at most 50, so it rejects this one.
     coord.config("/shop/", author="ann").update_stored({"discount": "60"})
     time.sleep(3)
 
+    # The leader hangs while it holds the lock, and then dies.
     wait_until(lambda: holds_invoices(leader.pid))
     leader.send_signal(signal.SIGSTOP)
     time.sleep(4)
@@ -63,6 +71,7 @@ def stage(stack: ExitStack) -> None:
     leader.kill()
     wait_until(lambda: len(election.candidates()) == 2)
     time.sleep(3)
+
     coord.event("invoices-written").set()  # further turns would push the incident out of the timeline
     print(QUESTIONS.format(stuck=stuck, alert=time.strftime("%H:%M:%S")), flush=True)
 

@@ -6,7 +6,11 @@ import coord
 def report() -> None:
     """Print the sales so far."""
     packed = coord.default_client().range("packed/", prefix=True).items
-    print(f"sold {len(packed)} items for {sum(int(item.text.split()[1]) for item in packed)}", flush=True)
+    revenue = 0
+    for order in packed:
+        _, price = order.text.split()
+        revenue += int(price)
+    print(f"sold {len(packed)} items for {revenue}", flush=True)
 
 
 def restock() -> None:

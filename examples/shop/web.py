@@ -19,5 +19,6 @@ CurrentSettings = Annotated[Settings, Depends(coordinator.config("/shop/", Setti
 @app.post("/orders/{item}", response_class=PlainTextResponse)
 async def order(item: str, client: Annotated[Client, Depends(coordinator.client)], settings: CurrentSettings) -> str:
     number = await client.counter("orders").add()
-    await client.queue("orders").put(f"{number} {item} {100 - settings.discount}")
-    return f"order {number}: {item} for {100 - settings.discount}\n"
+    price = 100 - settings.discount
+    await client.queue("orders").put(f"{number} {item} {price}")
+    return f"order {number}: {item} for {price}\n"
