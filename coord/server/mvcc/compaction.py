@@ -31,19 +31,23 @@ def compact_steps(store: Store) -> Steps[None]:
         # Long reads that started before the compaction still need the data, so wait for them to finish.
         while store.is_pinned_below(target):
             yield WAIT
+
         yield from _compact_index(store, target)
         store.finish_compaction(target)
 
 
 def _compact_index(store: Store, target: int) -> Steps[None]:
-    for looked_at, key in enumerate(list(store.index.history), 1):
+    """Compact every key that has a history, and delete the records that this drops from the index."""
+    for examined, key in enumerate(list(store.index.history), 1):
         more = True
         while more:  # a single key may have a million revisions
             more = store.compact_key(key, target, BATCH)
             while store.pending_deletes >= BATCH:
                 store.delete_compacted(BATCH)
                 yield BATCH
-        if not looked_at % BATCH:
+
+        if examined % BATCH == 0:
             yield BATCH
+
     while store.delete_compacted(BATCH):
         yield BATCH

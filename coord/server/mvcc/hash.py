@@ -25,6 +25,7 @@ def hash_steps(store: Store, revision: int) -> Steps[int]:
 
     unit_bytes = UNIT_BYTES if google_crc32c.implementation == "c" else _PURE_PYTHON_UNIT_BYTES
     part_bytes = _UNITS_PER_PART * unit_bytes
+
     crc: int = google_crc32c.value(b"key")
     compacted = store.compact_revision
     with store.pinned():
@@ -32,18 +33,18 @@ def hash_steps(store: Store, revision: int) -> Steps[int]:
         for rev_key, record in _hashed_records(store, merge(*runs), compacted, revision):
             crc = google_crc32c.extend(crc, rev_key)
             # A single value may be large, and hashing it in pure Python is slow.
-            for at in range(0, len(record), part_bytes):
-                part = record[at : at + part_bytes]
+            for offset in range(0, len(record), part_bytes):
+                part = record[offset : offset + part_bytes]
                 crc = google_crc32c.extend(crc, part)
                 yield 2 + len(part) // unit_bytes
     return crc
 
 
 def _hashed_records(
-    store: Store, kept: Iterator[bytes], compacted: int, revision: int
+    store: Store, surviving: Iterator[bytes], compacted: int, revision: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield revision keys and records in order: first those that survive the compaction, then later revisions."""
-    for rev_key in kept:
+    for rev_key in surviving:
         yield rev_key, store.fetch(rev_key)
     for main in range(max(compacted, 0) + 1, revision + 1):
         for rev_key, record, _ in store.scan_revision(main):
@@ -58,15 +59,18 @@ def _surviving_keys(store: Store, compacted: int, revision: int) -> Steps[list[l
     """
     if min(compacted, revision) <= 0:
         return []
+
     any_live = False
     runs: list[list[bytes]] = []
-    for found in _live_keys_at(store, revision):
-        any_live = any_live or bool(found)
-        runs.append(sorted(rev_key for rev_key in found if main_revision(rev_key) <= compacted))
+    for rev_keys in _live_keys_at(store, revision):
+        if rev_keys:
+            any_live = True
+        runs.append(sorted(rev_key for rev_key in rev_keys if main_revision(rev_key) <= compacted))
         yield SLICE
+
     if not any_live:
-        for found in _live_keys_at(store, compacted):
-            runs.append(sorted(found))
+        for rev_keys in _live_keys_at(store, compacted):
+            runs.append(sorted(rev_keys))
             yield SLICE
     return runs
 

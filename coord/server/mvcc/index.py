@@ -44,7 +44,8 @@ class KeyIndex:
         """Record a put of `key` at (main, sub). Return its create revision, version and revision key."""
         old = self.live.get(key)
         if old is None:
-            create, version = main, 1
+            create = main
+            version = 1
             self.keys.add(key)
             if key in self.history:
                 self._deleted.remove_sorted([key])
@@ -52,7 +53,9 @@ class KeyIndex:
             create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
             version += 1
             self._append_history(key, old[:HISTORY_ITEM_LEN])
-        entry = self.live[key] = _pack_entry(main, b"_", sub, b"\0", create, version)
+
+        entry = _pack_entry(main, b"_", sub, b"\0", create, version)
+        self.live[key] = entry
         return create, version, entry[:REVISION_KEY_LEN]
 
     def delete(self, keys: list[bytes], main: int, sub: int) -> list[bytes]:
@@ -65,12 +68,16 @@ class KeyIndex:
             entries = list(map(self.live.pop, keys))
         except KeyError as error:
             raise InvariantBroken(f"deleted a key that is not live (key={error})") from None
+
+        # Each history gains the key's last put and its tombstone. If none of the keys has a history yet, one call
+        # creates them all.
         appended = zip(keys, map(_pack_two_items, entries, tombstones), strict=True)
         if self.history.keys().isdisjoint(keys):
             self.history.update(appended)
         else:
             for key, items in appended:
                 self._append_history(key, items)
+
         self.keys.remove_sorted(keys)
         self._deleted.add_sorted(keys)
         return tombstones
@@ -82,19 +89,25 @@ class KeyIndex:
         entry = self.live.get(key)
         if entry is not None and unpack_main(entry)[0] <= revision:
             return entry[:REVISION_KEY_LEN]
+
         history = self.history.get(key)
         if history is None:
             return None
-        at = _find_last(history, revision)
-        if at < 0 or history[at + REVISION_KEY_LEN]:
+        offset = _find_last(history, revision)
+        if offset < 0:
             return None
-        return bytes(history[at : at + REVISION_KEY_LEN])
+
+        is_deletion = history[offset + REVISION_KEY_LEN]
+        if is_deletion:
+            return None
+        return bytes(history[offset : offset + REVISION_KEY_LEN])
 
     def metadata(self, key: bytes) -> tuple[int, int, int]:
         """Return the create revision, mod revision and version of a live key."""
         entry = self.live[key]
         create, version = _unpack_create_version(entry, HISTORY_ITEM_LEN)
-        return create, unpack_main(entry)[0], version
+        (mod,) = unpack_main(entry)
+        return create, mod, version
 
     def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Return up to `limit` live keys with start <= key < end."""
@@ -106,10 +119,10 @@ class KeyIndex:
 
     def select_with_deleted(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Like `select`, but include deleted keys that still have a history, for historical reads."""
-        live = self.select(start, end, limit)
-        live += self._deleted.select(start, end, limit)
-        live.sort()  # merges two sorted runs in linear time
-        return live if limit is None else live[:limit]
+        keys = self.select(start, end, limit)
+        keys += self._deleted.select(start, end, limit)
+        keys.sort()  # merges two sorted runs in linear time
+        return keys if limit is None else keys[:limit]
 
     def count_with_deleted(self, start: bytes, end: bytes | None) -> int:
         """Count the keys that `select_with_deleted` would return."""
@@ -122,21 +135,28 @@ class KeyIndex:
         the tombstone mark.
         """
         history = self.history.get(key, b"")
-        first = _find_last(history, since - 1) + HISTORY_ITEM_LEN if history else 0
-        found: list[bytes] = []
+        first = 0
+        if history:
+            first = _find_last(history, since - 1) + HISTORY_ITEM_LEN
+
+        rev_keys: list[bytes] = []
         newest = -1
-        for at in range(first, len(history), HISTORY_ITEM_LEN):
-            main = unpack_main(history, at)[0]
+        for offset in range(first, len(history), HISTORY_ITEM_LEN):
+            (main,) = unpack_main(history, offset)
             if main != newest:
                 if not limit:
-                    return found
+                    return rev_keys
                 newest = main
                 limit -= 1
-            found.append(_backend_key(history[at : at + HISTORY_ITEM_LEN]))
+            rev_keys.append(_backend_key(history[offset : offset + HISTORY_ITEM_LEN]))
+
+        # The current record is not part of the history.
         entry = self.live.get(key)
-        if entry is not None and unpack_main(entry)[0] >= since and (limit or unpack_main(entry)[0] == newest):
-            found.append(entry[:REVISION_KEY_LEN])
-        return found
+        if entry is not None:
+            (main,) = unpack_main(entry)
+            if main >= since and (limit or main == newest):
+                rev_keys.append(entry[:REVISION_KEY_LEN])
+        return rev_keys
 
     # --- compaction
 
@@ -151,15 +171,21 @@ class KeyIndex:
         history = self.history.get(key)
         if history is None:
             return []
-        at = _find_last(history, revision)
-        if at < 0:
+        last = _find_last(history, revision)
+        if last < 0:
             return []
+
+        # The last item up to `revision` is still needed, unless the current record has replaced it by then, or it is
+        # an earlier deletion.
         entry = self.live.get(key)
         live_is_newer = entry is not None and unpack_main(entry)[0] <= revision
-        compacted_tombstone = history[at + REVISION_KEY_LEN] and unpack_main(history, at)[0] < revision
-        keep_from = at + HISTORY_ITEM_LEN if live_is_newer or compacted_tombstone else at
+        compacted_tombstone = history[last + REVISION_KEY_LEN] and unpack_main(history, last)[0] < revision
+        keep_from = last
+        if live_is_newer or compacted_tombstone:
+            keep_from += HISTORY_ITEM_LEN
         if limit is not None:
             keep_from = min(keep_from, limit * HISTORY_ITEM_LEN)
+
         dropped = [_backend_key(history[i : i + HISTORY_ITEM_LEN]) for i in range(0, keep_from, HISTORY_ITEM_LEN)]
         if keep_from == len(history):
             del self.history[key]
@@ -188,6 +214,7 @@ class KeyIndex:
         self._append_history(key, revision_key)
 
     def _append_history(self, key: bytes, revision: bytes) -> None:
+        """Append items to a key's history, which becomes a mutable `bytearray` when it first grows."""
         history = self.history.get(key)
         if history is None:
             self.history[key] = revision
@@ -204,7 +231,10 @@ class KeyIndex:
 
 def _backend_key(revision: bytes | bytearray) -> bytes:
     """Return the backend key of a history item."""
-    return bytes(revision) if revision[REVISION_KEY_LEN] else bytes(revision[:REVISION_KEY_LEN])
+    is_deletion = revision[REVISION_KEY_LEN]
+    if is_deletion:
+        return bytes(revision)
+    return bytes(revision[:REVISION_KEY_LEN])
 
 
 def _find_last(history: bytes | bytearray, revision: int) -> int:
@@ -212,7 +242,8 @@ def _find_last(history: bytes | bytearray, revision: int) -> int:
 
     If several items have the same main revision, the last one is returned.
     """
-    low, high = 0, len(history) // HISTORY_ITEM_LEN
+    low = 0
+    high = len(history) // HISTORY_ITEM_LEN
     while low < high:
         middle = (low + high) // 2
         if unpack_main(history, middle * HISTORY_ITEM_LEN)[0] <= revision:

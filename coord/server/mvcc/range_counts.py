@@ -22,7 +22,10 @@ class RangeCounts:
 
     def add(self, key: bytes, range_end: bytes, revision: int, count: int) -> None:
         """Remember a count at a committed revision, and evict the oldest if there are too many."""
-        if len(key) + len(range_end) <= MAX_KEY_BYTES:
-            self._counts[key, range_end, revision] = count
-            if len(self._counts) > MAX_RANGES:
-                del self._counts[next(iter(self._counts))]
+        if len(key) + len(range_end) > MAX_KEY_BYTES:
+            return
+
+        self._counts[key, range_end, revision] = count
+        if len(self._counts) > MAX_RANGES:
+            oldest = next(iter(self._counts))
+            del self._counts[oldest]

@@ -11,9 +11,22 @@ TOMBSTONE: Final = b"t"
 REVISION_KEY_LEN: Final = 17
 _TOMBSTONE_BYTE: Final = TOMBSTONE[0]
 _TOMBSTONE_ENDINGS: Final = [bytes((low,)) + TOMBSTONE for low in range(256)]
-_REVISION: Final = struct.Struct(">QcQ")
+_REVISION: Final = struct.Struct(">QcQ")  # main, "_", sub
 _pack_revision: Final = _REVISION.pack
 unpack_main: Final = struct.Struct(">Q").unpack_from
+"""Returns a tuple with only the main revision. On hot paths, this saves the call to `main_revision`."""
+
+# Records and events are encoded by hand. Each format is a series of protobuf fields: a tag, followed by a placeholder
+# for a varint, or by two for a length and the content. A leading placeholder stands for the fields before them.
+_KEY_TAG: Final = b"\x0a"
+_KEY_CREATE_MOD_VERSION: Final = b"\x0a%b%b\x10%b\x18%b\x20%b"  # the first four fields of a KeyValue
+_WITH_MOD: Final = b"%b\x18%b"
+_WITH_VALUE: Final = b"%b\x2a%b%b"
+_WITH_LEASE: Final = b"%b\x30%b"
+_PUT_EVENT: Final = b"\x12%b%b"  # Event.kv; the type PUT is the default
+_DELETE_EVENT: Final = b"\x08\x01\x12%b%b"  # Event.type and Event.kv
+_WITH_PREV_KV: Final = b"%b\x1a%b%b"
+_EVENTS_FIELD: Final = b"\x5a%b%b"  # one element of WatchResponse.events
 
 # Varints of up to 14 bits are looked up in a table. Larger ones are split into the low 14 bits, with continuation bits
 # set, and the remainder.
@@ -26,24 +39,27 @@ def varint(number: int) -> bytes:
     if 0 <= number < 1 << 14:
         return _SMALL_VARINTS[number]
     if 0 <= number < 1 << 28:
-        return _VARINT_LOW_BITS[number & 16383] + _SMALL_VARINTS[number >> 14]
-    number &= (1 << 64) - 1
+        return _VARINT_LOW_BITS[number & 0x3FFF] + _SMALL_VARINTS[number >> 14]
+
+    number &= (1 << 64) - 1  # two's complement
     low = b""
     while number >= 1 << 14:
-        low += _VARINT_LOW_BITS[number & 16383]
+        low += _VARINT_LOW_BITS[number & 0x3FFF]
         number >>= 14
     return low + _SMALL_VARINTS[number]
 
 
-def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return the unsigned integer at offset `at` and the offset of the next field."""
-    number = shift = 0
+def read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the unsigned integer at `offset` and the offset of the next field."""
+    number = 0
+    shift = 0
     while True:
-        byte = data[at]
-        at += 1
+        # Each byte has seven bits of the number, and its high bit is set if another byte follows.
+        byte = data[offset]
+        offset += 1
         number |= (byte & 127) << shift
         if byte < 128:
-            return number, at
+            return number, offset
         shift += 7
 
 
@@ -56,8 +72,11 @@ def tombstone_keys(main: int, sub: int, count: int) -> list[bytes]:
     """Return the backend keys of `count` consecutive tombstones. Up to 256 differ only in their last two bytes."""
     keys: list[bytes] = []
     while len(keys) < count:
-        prefix, low = revision_key(main, sub + len(keys))[:-1], (sub + len(keys)) % 256
-        keys += [prefix + ending for ending in _TOMBSTONE_ENDINGS[low : low + count - len(keys)]]
+        next_sub = sub + len(keys)
+        prefix = revision_key(main, next_sub)[:-1]
+        low_byte = next_sub % 256
+        endings = _TOMBSTONE_ENDINGS[low_byte : low_byte + count - len(keys)]
+        keys += [prefix + ending for ending in endings]
     return keys
 
 
@@ -84,20 +103,24 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
     """
     mod_bytes = varint(mod)
     create_bytes = mod_bytes if create == mod else varint(create)
-    record = b"\n%b%b\x10%b\x18%b %b" % (varint(len(key)), key, create_bytes, mod_bytes, varint(version))
+    record = _KEY_CREATE_MOD_VERSION % (varint(len(key)), key, create_bytes, mod_bytes, varint(version))
     if value:
-        record = b"%b*%b%b" % (record, varint(len(value)), value)
-    return b"%b0%b" % (record, varint(lease)) if lease else record
+        record = _WITH_VALUE % (record, varint(len(value)), value)
+    if lease:
+        record = _WITH_LEASE % (record, varint(lease))
+    return record
 
 
 def encode_tombstones(keys: list[bytes]) -> list[bytes]:
     """Return the stored records for deletions. Each is a `KeyValue` with only the key set."""
-    return list(map(add, map(_key_prefix, map(len, keys)), keys))
+    # `map` keeps the loop in C, because a delete may have a million keys.
+    prefixes = map(_key_prefix, map(len, keys))
+    return list(map(add, prefixes, keys))
 
 
 @lru_cache(maxsize=1024)
 def _key_prefix(length: int) -> bytes:
-    return b"\n" + varint(length)
+    return _KEY_TAG + varint(length)
 
 
 class Record(NamedTuple):
@@ -111,9 +134,19 @@ class Record(NamedTuple):
     lease: int
 
 
+# The positions of the fields in a `Record`, for code that selects a field at run time or gets a plain tuple.
+KEY_POSITION: Final = 0
+CREATE_POSITION: Final = 1
+MOD_POSITION: Final = 2
+VERSION_POSITION: Final = 3
+VALUE_POSITION: Final = 4
+LEASE_POSITION: Final = 5
+
+
 def decode_record(data: bytes) -> Record:
     """Decode all fields of a stored record."""
     kv = KeyValue.FromString(data)
+    # Positional, because keywords would slow down reads that decode every record.
     return Record(kv.key, kv.create_revision, kv.mod_revision, kv.version, kv.value, kv.lease)
 
 
@@ -124,11 +157,13 @@ def record_key(data: bytes) -> bytes:
     """
     if not data:
         return b""
+
+    # The key is the first field: its tag, its length, and its bytes. The length usually fits in one byte.
     length = data[1]
     if length < 128:
         return data[2 : 2 + length]
-    length, at = read_varint(data, 1)
-    return data[at : at + length]
+    length, start = read_varint(data, 1)
+    return data[start : start + length]
 
 
 def without_value(data: bytes, *, lease: bool) -> bytes:
@@ -146,13 +181,14 @@ def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None 
     The stored tombstone contains only the key, but watchers also need the revision of the deletion.
     """
     if deleted:
-        record = b"%b\x18%b" % (record, varint(mod))
-        event = b"\x08\x01\x12%b%b" % (varint(len(record)), record)
+        record = _WITH_MOD % (record, varint(mod))
+        event = _DELETE_EVENT % (varint(len(record)), record)
     else:
-        event = b"\x12%b%b" % (varint(len(record)), record)
+        event = _PUT_EVENT % (varint(len(record)), record)
+
     if previous is not None:
-        event = b"%b\x1a%b%b" % (event, varint(len(previous)), previous)
-    return b"Z%b%b" % (varint(len(event)), event)
+        event = _WITH_PREV_KV % (event, varint(len(previous)), previous)
+    return _EVENTS_FIELD % (varint(len(event)), event)
 
 
 def is_creation(data: bytes) -> bool:

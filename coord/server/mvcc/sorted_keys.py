@@ -19,7 +19,8 @@ class SortedKeys:
 
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
         ordered = sorted(keys)
-        self._pages = [ordered[at : at + PAGE_KEYS] for at in range(0, len(ordered), PAGE_KEYS)] or [[]]
+        pages = [ordered[first : first + PAGE_KEYS] for first in range(0, len(ordered), PAGE_KEYS)]
+        self._pages = pages or [[]]  # there is always at least one page
         # The largest key that each page may hold. The last page has no bound.
         self._bounds = [page[-1] for page in self._pages[:-1]]
 
@@ -38,15 +39,18 @@ class SortedKeys:
         """Add keys that are in ascending order and not in the set."""
         done = 0
         while done < len(keys):
-            number, at = self._locate(keys[done])
+            number, position = self._locate(keys[done])
             page = self._pages[number]
-            if at < len(page):
-                end = bisect_left(keys, page[at], done)
+
+            # Find the run of keys that belong at this position: those before the page's next key, or up to its bound.
+            if position < len(page):
+                end = bisect_left(keys, page[position], done)
             elif number < len(self._bounds):
                 end = bisect_left(keys, self._bounds[number] + b"\0", done)
             else:
                 end = len(keys)
-            page[at:at] = keys[done:end]
+
+            page[position:position] = keys[done:end]
             self._split(number)
             done = end
 
@@ -54,36 +58,44 @@ class SortedKeys:
         """Remove keys that are in ascending order and in the set."""
         done = 0
         while done < len(keys):
-            number, at = self._locate(keys[done])
+            number, position = self._locate(keys[done])
             page = self._pages[number]
-            run = min(len(keys) - done, len(page) - at)
-            if page[at + run - 1] != keys[done + run - 1]:  # other keys lie between them
+
+            run = min(len(keys) - done, len(page) - position)
+            if page[position + run - 1] != keys[done + run - 1]:  # other keys lie between them
                 run = 1
-            del page[at : at + run]
+            del page[position : position + run]
+            done += run
+
+            # Merge a small page with the next one. The last page is merged with the one before it.
             if len(page) * 4 < PAGE_KEYS and self._bounds:
                 self._merge(min(number, len(self._bounds) - 1))
-            done += run
 
     def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Return up to `limit` keys with start <= key < end."""
-        first, at = self._locate(start)
-        found: list[bytes] = []
-        for number in range(first, len(self._pages)):
+        first_page, position = self._locate(start)
+        selected: list[bytes] = []
+        for number in range(first_page, len(self._pages)):
             page = self._pages[number]
-            stop = len(page) if end is None else bisect_left(page, end, at)
+            stop = len(page) if end is None else bisect_left(page, end, position)
             if limit is not None:
-                stop = min(stop, at + limit - len(found))
-            found += page[at:stop]
+                stop = min(stop, position + limit - len(selected))
+
+            selected += page[position:stop]
             if stop < len(page):
                 break
-            at = 0
-        return found
+            position = 0
+        return selected
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys with start <= key < end. The cost is proportional to the number of their pages."""
-        first, at = self._locate(start)
-        last, stop = (len(self._pages), 0) if end is None else self._locate(max(start, end))
-        return sum(map(len, self._pages[first:last])) + stop - at
+        first_page, start_position = self._locate(start)
+        if end is None:
+            last_page = len(self._pages)
+            end_position = 0
+        else:
+            last_page, end_position = self._locate(max(start, end))
+        return sum(map(len, self._pages[first_page:last_page])) + end_position - start_position
 
     def _locate(self, key: bytes) -> tuple[int, int]:
         """Return the page and the position at which `key` is or would be."""
@@ -91,6 +103,7 @@ class SortedKeys:
         return number, bisect_left(self._pages[number], key)
 
     def _split(self, number: int) -> None:
+        """Cut new pages off the end of a page for as long as it is too large."""
         page = self._pages[number]
         while len(page) >= 2 * PAGE_KEYS:
             self._pages.insert(number + 1, page[-PAGE_KEYS:])
@@ -98,6 +111,7 @@ class SortedKeys:
             self._bounds.insert(number, page[-1])
 
     def _merge(self, number: int) -> None:
+        """Merge a page with the next one."""
         self._pages[number] += self._pages.pop(number + 1)
         del self._bounds[number]
         self._split(number)

@@ -79,7 +79,8 @@ class _Pin:
     """Registers a read for the duration of a block. `contextlib.contextmanager` is too slow for small reads."""
 
     def __init__(self, pins: dict[_Pin, int], revision: int) -> None:
-        self._pins, self._revision = pins, revision
+        self._pins = pins
+        self._revision = revision
 
     def __enter__(self) -> None:
         self._pins[self] = self._revision
@@ -119,10 +120,12 @@ class Store:
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Set `key` as part of the current transaction."""
         changes = self._changes
-        main, sub = self.revision + 1, len(changes.keys)
+        main = self.revision + 1
+        sub = len(changes.keys)
         create, version, rev_key = self.index.put(key, main, sub)
         record = encode_record(key, create, main, version, value, lease)
         self._backend.put(_RECORDS, rev_key, record)
+
         changes.keys.append(key)
         changes.records.append(record)
         changes.deleted.append(False)
@@ -136,6 +139,7 @@ class Store:
         tombstones = self.index.delete(keys, self.revision + 1, len(changes.keys))
         records = encode_tombstones(keys)
         self._backend.put_many(_RECORDS, tombstones, records)
+
         changes.keys += keys
         changes.records += records
         changes.deleted += [True] * len(keys)
@@ -173,8 +177,11 @@ class Store:
         """Return the record for `key` at `revision`, or None if it did not exist or the revision is compacted."""
         if revision < self.compact_revision:
             return None
+
         rev_key = self.index.find(key, revision)
-        return None if rev_key is None else self.fetch(rev_key)
+        if rev_key is None:
+            return None
+        return self.fetch(rev_key)
 
     def fetch(self, rev_key: bytes) -> bytes:
         """Return the record for a revision key from the index."""
@@ -185,13 +192,16 @@ class Store:
 
     def fetch_batches(self, rev_keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:
         """Yield the records for revision keys from the index in small batches, each with its cost in work units."""
-        at, count = 0, _FIRST_BATCH
-        while at < len(rev_keys):
-            records = self._backend.get_many(_RECORDS, rev_keys[at : at + count])
+        done = 0
+        batch_size = _FIRST_BATCH
+        while done < len(rev_keys):
+            records = self._backend.get_many(_RECORDS, rev_keys[done : done + batch_size])
             units = len(records) + sum(map(len, records)) // UNIT_BYTES
             yield units, records
-            at += count
-            count = max(1, min(_LARGEST_BATCH, count * STEP // units))
+            done += batch_size
+
+            # Size the next batch so that it would cost one step if its records were like these.
+            batch_size = max(1, min(_LARGEST_BATCH, batch_size * STEP // units))
 
     def load_change(self, rev_key: bytes) -> Change:
         """Return the change for a revision key from the index."""
@@ -209,24 +219,31 @@ class Store:
         would have to sort all unflushed writes for every slice of every lagging watcher.
         """
         if main <= self.compact_revision:
-            start, end = revision_key(main, 0), revision_key(main + 1, 0)
+            start = revision_key(main, 0)
+            end = revision_key(main + 1, 0)
             # The caller may pause between records, and the bucket must not change during a scan.
-            while found_pairs := list(islice(self._backend.scan(_RECORDS, start, end), SLICE)):
-                yield from ((rev_key, record, is_tombstone(rev_key)) for rev_key, record in found_pairs if record)
-                start = found_pairs[-1][0] + b"\0"
+            while pairs := list(islice(self._backend.scan(_RECORDS, start, end), SLICE)):
+                for rev_key, record in pairs:
+                    if record:  # an empty record only bumps the revision
+                        yield rev_key, record, is_tombstone(rev_key)
+                last_key, _ = pairs[-1]
+                start = last_key + b"\0"
             return
+
+        # Each sub revision is either a put or a tombstone. The first one that is neither ends the revision.
         get = self._backend.get
         for sub in count():
             rev_key = revision_key(main, sub)
-            found = get(_RECORDS, rev_key)
-            if found:
-                yield rev_key, found, False
+            put = get(_RECORDS, rev_key)
+            if put:
+                yield rev_key, put, False
                 continue
+
             rev_key += TOMBSTONE
-            found = get(_RECORDS, rev_key)
-            if not found:
+            tombstone = get(_RECORDS, rev_key)
+            if not tombstone:
                 return
-            yield rev_key, found, True
+            yield rev_key, tombstone, True
 
     def check_readable(self, revision: int) -> None:
         """Check that `revision` exists and is not compacted.
@@ -259,6 +276,7 @@ class Store:
             raise Refused(COMPACTED)
         if revision > self.revision:
             raise Refused(FUTURE_REVISION)
+
         self.compact_revision = revision
         self._backend.put(Bucket.META, SCHEDULED_COMPACTION, revision_key(revision, 0))
 
@@ -275,7 +293,8 @@ class Store:
 
     def delete_compacted(self, limit: int) -> int:
         """Delete up to `limit` records that were dropped from the index. Return the number remaining."""
-        pending_deletes, delete = self._pending_deletes, self._backend.delete
+        pending_deletes = self._pending_deletes
+        delete = self._backend.delete
         for _ in range(min(limit, len(pending_deletes))):
             delete(_RECORDS, pending_deletes.popleft())
         return len(pending_deletes)
@@ -292,6 +311,7 @@ class Store:
             "finished a compaction before all records were deleted",
             left=len(self._pending_deletes),
         )
+
         self.finished_compaction = revision
         self._backend.put(Bucket.META, FINISHED_COMPACTION, revision_key(revision, 0))
 
@@ -306,12 +326,15 @@ class Store:
             newest = main_revision(rev_key)
             if not record:  # only bumps the revision (etcdutl snapshot restore --bump-revision)
                 continue
+
             kv = KeyValue.FromString(record)
-            key, lease = kv.key, kv.lease
-            if len(rev_key) > REVISION_KEY_LEN:
+            key = kv.key
+            lease = kv.lease
+            if len(rev_key) > REVISION_KEY_LEN:  # a tombstone
                 index.load_delete(key, rev_key)
             else:
                 index.load_put(key, rev_key, kv.create_revision, kv.version)
+
             if lease:
                 leases[key] = lease
             elif leases:
@@ -319,6 +342,7 @@ class Store:
             yield 2 + len(record) // UNIT_BYTES
         index.finish_load()
         self.index = index
+
         self.finished_compaction = self._stored_revision(FINISHED_COMPACTION)
         self.compact_revision = max(self._stored_revision(SCHEDULED_COMPACTION), self.finished_compaction)
         # The latest revisions may have been tombstones that were compacted away, and the revision must never decrease.
@@ -327,8 +351,10 @@ class Store:
 
     def adopt(self, loaded: Store) -> None:
         """Adopt the index of a store that was loaded from the backend's current data."""
-        self.index, self.revision = loaded.index, loaded.revision
-        self.compact_revision, self.finished_compaction = loaded.compact_revision, loaded.finished_compaction
+        self.index = loaded.index
+        self.revision = loaded.revision
+        self.compact_revision = loaded.compact_revision
+        self.finished_compaction = loaded.finished_compaction
         self._pending_deletes.clear()
 
     def _stored_revision(self, name: bytes) -> int:
