@@ -71,14 +71,20 @@ class Alarms:
         """
         if kind in _REFUSED_IF_CORRUPT and self.is_set(pb.CORRUPT):
             raise Refused(CORRUPT)
-        adds = kind in ("put", "lease_grant") or (kind == "txn" and txn_cost(envelope.txn) > 0)
-        adds = adds or (kind == "v2" and v2_cost(envelope.v2) > 0)
-        if adds and self.is_set(pb.NOSPACE):
+
+        adds_data = (
+            kind in ("put", "lease_grant")
+            or (kind == "txn" and txn_cost(envelope.txn) > 0)
+            or (kind == "v2" and v2_cost(envelope.v2) > 0)
+        )
+        if adds_data and self.is_set(pb.NOSPACE):
             raise Refused(NO_SPACE)
 
     def _activate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:
+        """Store an alarm, unless it is already active. Return it for the response."""
         if kind == pb.NONE:
             return []
+
         member = pb.AlarmMember(memberID=member_id, alarm=kind)  # type: ignore[arg-type]  # the wire has ints
         if (kind, member_id) not in self._active:
             stored = member.SerializeToString(deterministic=True)
@@ -87,8 +93,10 @@ class Alarms:
         return [member]
 
     def _deactivate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:
+        """Remove an alarm. Return it for the response, if it was active."""
         stored = self._active.pop((kind, member_id), None)
         if stored is None:
             return []
+
         self._backend.delete(Bucket.ALARM, stored)
         return [pb.AlarmMember.FromString(stored)]

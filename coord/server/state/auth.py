@@ -65,11 +65,13 @@ class AuthStore:
         self.revision = 1
         self.on_switch: list[Callable[[], None]] = []
         self.logins = logins
+
         self._backend = backend
         self._lessor = lessor
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
         self._ranges: dict[tuple[str, bool], KeyRanges] = {}  # (user, is write) -> keys; populated lazily
+
         self.commands: dict[str, tuple[Callable[[Any], None], Any]] = {
             "auth_enable": (self._enable, pb.AuthEnableResponse),
             "auth_disable": (self._disable, pb.AuthDisableResponse),
@@ -92,6 +94,7 @@ class AuthStore:
         self._users = {key.decode(): User.FromString(stored) for key, stored in self._backend.scan(Bucket.AUTH_USERS)}
         self._roles = {key.decode(): Role.FromString(stored) for key, stored in self._backend.scan(Bucket.AUTH_ROLES)}
         self._ranges = {}
+
         for call in self.on_switch:
             call()
 
@@ -126,7 +129,9 @@ class AuthStore:
         if not caller.user:
             raise Refused(statuses.USER_EMPTY)
         if not self.has_role(caller.user, ROOT):
-            raise Refused(statuses.PERMISSION_DENIED_STATUS if caller.user in self._users else statuses.USER_NOT_FOUND)
+            if caller.user not in self._users:
+                raise Refused(statuses.USER_NOT_FOUND)
+            raise Refused(statuses.PERMISSION_DENIED_STATUS)
 
     def check_keys(self, caller: Caller, key: bytes, range_end: bytes = b"", *, write: bool = False) -> None:
         """Check for permission to read or write an entire range.
@@ -139,8 +144,10 @@ class AuthStore:
             raise Refused(statuses.USER_EMPTY)
         if 0 < caller.auth_revision < self.revision:
             raise Refused(statuses.AUTH_OLD_REVISION)
+
         if self.has_role(name, ROOT):
             return
+
         if name not in self._users or not self._permitted(name, write).contain(*bounds(key, range_end)):
             raise Refused(statuses.PERMISSION_DENIED_STATUS)
 
@@ -152,6 +159,7 @@ class AuthStore:
         """
         if not caller.user and (request.success or request.failure):
             raise Refused(statuses.USER_EMPTY)  # even without keys, or nested empty transactions could enter the log
+
         leases: set[int] = set()
         self._check_operations(caller, request, leases)
         self.check_leases(caller, leases, write=True)
@@ -160,6 +168,7 @@ class AuthStore:
         """Check the keys in a transaction, and add the leases of its puts to `leases`."""
         for compare in request.compare:
             self.check_keys(caller, compare.key, compare.range_end)
+
         for operation in chain(request.success, request.failure):
             match operation.WhichOneof("request"):
                 case "request_range":
@@ -183,6 +192,7 @@ class AuthStore:
         """
         if self.has_role(caller.user, ROOT):
             return  # even with a stale token, as in etcd
+
         for lease_id in lease_ids:
             # One key represents all others in the same permitted range, so the cost does not depend on the size of the
             # lease.
@@ -211,22 +221,26 @@ class AuthStore:
         self._check_write(caller, request.key, request.range_end, request.prev_kv)
 
     def _check_write(self, caller: Caller, key: bytes, range_end: bytes, prev_kv: bool) -> None:
+        """Check for permission to write a range, and also to read it if the previous values are requested."""
         self.check_keys(caller, key, range_end, write=True)
         if prev_kv:
             self.check_keys(caller, key, range_end)
 
     def _permitted(self, name: str, write: bool) -> KeyRanges:
-        """The keys that a user may read or write, across all of the user's roles."""
-        found = self._ranges.get((name, write))
-        if found is None:
-            kinds = _WRITES if write else _READS
-            found = self._ranges[name, write] = KeyRanges(
-                bounds(permission.key, permission.range_end)
-                for role in self._users[name].roles
-                for permission in self._roles[role].keyPermission
-                if permission.permType in kinds
-            )
-        return found
+        """Return the keys that a user may read or write, across all of the user's roles."""
+        cached = self._ranges.get((name, write))
+        if cached is not None:
+            return cached
+
+        kinds = _WRITES if write else _READS
+        permitted = KeyRanges(
+            bounds(permission.key, permission.range_end)
+            for role in self._users[name].roles
+            for permission in self._roles[role].keyPermission
+            if permission.permType in kinds
+        )
+        self._ranges[name, write] = permitted
+        return permitted
 
     # --- queries
 
@@ -285,7 +299,7 @@ class AuthStore:
         Raises:
             Refused: See `password_of`.
         """
-        self.password_of(request.user)
+        self.password_of(request.user)  # raises unless the user can still log in
         self.logins.add(request.token, request.user)
 
     def _enable(self, request: pb.AuthEnableRequest) -> None:
@@ -295,15 +309,16 @@ class AuthStore:
             raise Refused(statuses.ROOT_USER_MISSING)
         if not self.has_role(ROOT, ROOT):
             raise Refused(statuses.ROOT_ROLE_MISSING)
-        self._switch(True)
+        self._switch(enabled=True)
 
     def _disable(self, request: pb.AuthDisableRequest) -> None:
         if self.enabled:
             self.logins.clear()
             self._changed()
-            self._switch(False)
+            self._switch(enabled=False)
 
-    def _switch(self, enabled: bool) -> None:
+    def _switch(self, *, enabled: bool) -> None:
+        """Enable or disable authentication, and notify the listeners."""
         self.enabled = enabled
         self._backend.put(Bucket.AUTH, _ENABLED, b"\x01" if enabled else b"\x00")
         for call in self.on_switch:
@@ -313,6 +328,7 @@ class AuthStore:
         _check_name(request.name, statuses.USER_EMPTY)
         if request.name in self._users:
             raise Refused(statuses.USER_EXISTS)
+
         options = UserAddOptions(no_password=request.options.no_password)
         password = b"" if options.no_password else b64decode(request.hashedPassword)
         self._save_user(User(name=request.name.encode(), password=password, options=options))
@@ -320,7 +336,8 @@ class AuthStore:
 
     def _delete_user(self, request: pb.AuthUserDeleteRequest) -> None:
         self._keep_root(request.name)
-        self.user(request.name)
+        self.user(request.name)  # raises if there is no such user
+
         del self._users[request.name]
         self._backend.delete(Bucket.AUTH_USERS, request.name.encode())
         self.logins.remove(request.name)
@@ -337,7 +354,8 @@ class AuthStore:
     def _grant_role(self, request: pb.AuthUserGrantRoleRequest) -> None:
         user = self.user(request.user)
         if request.role != ROOT:
-            self.role(request.role)
+            self.role(request.role)  # raises if there is no such role
+
         if request.role not in user.roles:
             user.roles.append(request.role)
             user.roles.sort()
@@ -350,6 +368,7 @@ class AuthStore:
         user = self.user(request.name)
         if request.role not in user.roles:
             raise Refused(statuses.ROLE_NOT_GRANTED)
+
         user.roles.remove(request.role)
         self._save_user(user)
         self._changed()
@@ -358,14 +377,17 @@ class AuthStore:
         _check_name(request.name, statuses.ROLE_EMPTY)
         if request.name in self._roles:
             raise Refused(statuses.ROLE_EXISTS)
+
         self._save_role(Role(name=request.name.encode()))
         self._changed()
 
     def _delete_role(self, request: pb.AuthRoleDeleteRequest) -> None:
         self._keep_root(request.role)
-        self.role(request.role)
+        self.role(request.role)  # raises if there is no such role
+
         del self._roles[request.role]
         self._backend.delete(Bucket.AUTH_ROLES, request.role.encode())
+
         for user in self._users.values():
             if request.role in user.roles:
                 user.roles.remove(request.role)
@@ -375,23 +397,28 @@ class AuthStore:
     def _grant_permission(self, request: pb.AuthRoleGrantPermissionRequest) -> None:
         if not request.HasField("perm"):
             raise Refused(statuses.PERMISSION_NOT_GIVEN)
-        key, range_end = request.perm.key, request.perm.range_end
-        if not key or (range_end and range_end <= key and range_end != OPEN_END):
+        key = request.perm.key
+        range_end = request.perm.range_end
+        is_empty_range = bool(range_end) and range_end <= key and range_end != OPEN_END
+        if not key or is_empty_range:
             raise Refused(statuses.INVALID_AUTH_MANAGEMENT)
+
+        # The new permission replaces one for the same range.
         role = self.role(request.name)
-        others = [each for each in role.keyPermission if (each.key, each.range_end) != (key, range_end)]
+        others = [permission for permission in role.keyPermission if _range_of(permission) != (key, range_end)]
         self._set_permissions(role, [*others, request.perm])
 
     def _revoke_permission(self, request: pb.AuthRoleRevokePermissionRequest) -> None:
         role = self.role(request.role)
-        revoked = request.key, request.range_end
-        kept = [each for each in role.keyPermission if (each.key, each.range_end) != revoked]
-        if len(kept) == len(role.keyPermission):
+        revoked = (request.key, request.range_end)
+        remaining = [permission for permission in role.keyPermission if _range_of(permission) != revoked]
+        if len(remaining) == len(role.keyPermission):
             raise Refused(statuses.PERMISSION_NOT_GRANTED)
-        self._set_permissions(role, kept)
+
+        self._set_permissions(role, remaining)
 
     def _set_permissions(self, role: Role, permissions: list[Permission]) -> None:
-        ordered = sorted(permissions, key=lambda each: (each.key, each.range_end))
+        ordered = sorted(permissions, key=_range_of)
         self._save_role(Role(name=role.name, keyPermission=ordered))
         self._changed()
 
@@ -409,12 +436,18 @@ class AuthStore:
         self._backend.put(Bucket.AUTH_ROLES, role.name, role.SerializeToString(deterministic=True))
 
     def _changed(self) -> None:
+        """Drop the cached permissions and advance the auth revision, after a change to users or roles."""
         self._ranges = {}
         self.revision += 1
         self._backend.put(Bucket.AUTH, _REVISION, self.revision.to_bytes(8, "big"))
 
 
+def _range_of(permission: Permission) -> tuple[bytes, bytes]:
+    return permission.key, permission.range_end
+
+
 def _check_name(name: str, empty: statuses.Status) -> None:
+    """Reject the name of a user or role if it is too long, or with the status `empty` if it is empty."""
     if not name:
         raise Refused(empty)
     if len(name.encode()) > MAX_NAME_BYTES:
@@ -434,11 +467,16 @@ class Logins:
         self._tokens: dict[str, tuple[str, float]] = {}  # token -> (user, expiry), in order of expiry
 
     def add(self, token: str, user: str) -> None:
-        """Add a new token."""
+        """Add a new token, and drop those that have expired."""
         now = self._now()
-        while self._tokens and next(iter(self._tokens.values()))[1] <= now:
-            del self._tokens[next(iter(self._tokens))]
-        self._tokens[token] = user, now + self._ttl
+        while self._tokens:
+            oldest = next(iter(self._tokens))
+            _, expiry = self._tokens[oldest]
+            if expiry > now:
+                break
+            del self._tokens[oldest]
+
+        self._tokens[token] = (user, now + self._ttl)
 
     def __contains__(self, token: str) -> bool:
         return token in self._tokens
@@ -449,12 +487,14 @@ class Logins:
         now = self._now()
         if not user or expiry <= now:
             return None
-        self._tokens[token] = user, now + self._ttl
+
+        # Inserting it again moves it to the end, which keeps the tokens in order of expiry.
+        self._tokens[token] = (user, now + self._ttl)
         return user
 
     def remove(self, user: str) -> None:
         """Invalidate all of a user's tokens."""
-        self._tokens = {token: login for token, login in self._tokens.items() if login[0] != user}
+        self._tokens = {token: (owner, expiry) for token, (owner, expiry) in self._tokens.items() if owner != user}
 
     def clear(self) -> None:
         """Invalidate all tokens."""

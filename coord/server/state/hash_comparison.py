@@ -29,35 +29,41 @@ def comparable_hashes(
         revision: This member's revision after all responses arrived.
         compacted: This member's compact revision after all responses arrived.
     """
-    found: dict[int, int | None] = {own.header.member_id: own.hash}
+    hashes: dict[int, int | None] = {own.header.member_id: own.hash}
     for member, answer in answers.items():
         if isinstance(answer, Status):
-            if answer == FUTURE_REVISION or (answer == COMPACTED and compacted <= own.hash_revision):
-                found[member] = None
-        elif answer.header.revision > revision or not own.compact_revision <= answer.compact_revision <= compacted:
-            found[member] = None
-        elif answer.compact_revision == own.compact_revision:
-            found[member] = answer.hash
-    return found
+            compacted_too_far = answer == COMPACTED and compacted <= own.hash_revision
+            if answer == FUTURE_REVISION or compacted_too_far:
+                hashes[member] = None
+            continue
+
+        is_ahead = answer.header.revision > revision
+        is_compaction_plausible = own.compact_revision <= answer.compact_revision <= compacted
+        if is_ahead or not is_compaction_plausible:
+            hashes[member] = None
+        elif answer.compact_revision == own.compact_revision:  # otherwise the hashes cover different records
+            hashes[member] = answer.hash
+    return hashes
 
 
-def find_corrupt_members(found: Mapping[int, int | None], members: int) -> list[int]:
+def find_corrupt_members(hashes: Mapping[int, int | None], members: int) -> list[int]:
     """Return the members whose hash differs from the majority's.
 
     The majority decides, as in etcd 3.6 (#14828). Earlier versions blamed the members that differed from the leader,
     even if the leader was the corrupt one (#14849).
 
     Args:
-        found: The result of `comparable_hashes`.
+        hashes: The result of `comparable_hashes`.
         members: The total number of members.
 
     Returns:
         Member IDs, or `UNKNOWN_MEMBER` if the hashes differ and there is no majority.
     """
-    counted = Counter(found.values())
+    counted = Counter(hashes.values())
     if len(counted) <= 1:
         return []
-    [(most, count)] = counted.most_common(1)
+
+    [(most_common, count)] = counted.most_common(1)
     if count <= members // 2:
         return [UNKNOWN_MEMBER]
-    return sorted(member for member, content in found.items() if content != most)
+    return sorted(member for member, member_hash in hashes.items() if member_hash != most_common)

@@ -8,7 +8,7 @@ Range = tuple[bytes, bytes | None]
 
 
 class KeyRanges:
-    """Overlapping or adjacent ranges are merged, so that a lookup is a single binary search.
+    """A union of key ranges. Overlapping or adjacent ones are merged, so that a lookup is a single binary search.
 
     A plain list would be too slow: a nested transaction of 1.5 MB can contain 70,000 operations.
     """
@@ -23,27 +23,44 @@ class KeyRanges:
 
     def update(self, ranges: Iterable[Range]) -> None:
         """Add ranges. Empty ones are ignored."""
-        starts, ends = self._starts, self._ends
+        starts = self._starts
+        ends = self._ends
         for start, end in ranges:
             if end is not None and end <= start:
                 continue
-            first, last = bisect_right(starts, start), len(starts) if end is None else bisect_right(starts, end)
-            if first and ((before := ends[first - 1]) is None or before >= start):
-                first -= 1
+
+            # Find the existing ranges that overlap or touch the new one: those at [first:last].
+            first = bisect_right(starts, start)
+            last = len(starts) if end is None else bisect_right(starts, end)
+            if first:
+                previous_end = ends[first - 1]
+                if previous_end is None or previous_end >= start:
+                    first -= 1
+
+            # Replace them with one range that covers them and the new one.
+            merged_start = start
+            merged_end = end
             if first < last:
-                tail = ends[last - 1]
-                merged = min(start, starts[first]), None if end is None or tail is None else max(end, tail)
-            else:
-                merged = start, end
-            starts[first:last], ends[first:last] = [merged[0]], [merged[1]]
+                merged_start = min(start, starts[first])
+                last_end = ends[last - 1]
+                if end is None or last_end is None:
+                    merged_end = None
+                else:
+                    merged_end = max(end, last_end)
+            starts[first:last] = [merged_start]
+            ends[first:last] = [merged_end]
 
     def contain(self, start: bytes, end: bytes | None) -> bool:
         """Return whether the union covers an entire range."""
-        at = bisect_right(self._starts, start) - 1
-        if at < 0:
+        # Only the last range that starts at or before `start` can cover it.
+        position = bisect_right(self._starts, start) - 1
+        if position < 0:
             return False
-        last = self._ends[at]
-        return last is None or (end is not None and start < last and end <= last)
+
+        covered_end = self._ends[position]
+        if covered_end is None:
+            return True
+        return end is not None and start < covered_end and end <= covered_end
 
     def end_after(self, key: bytes) -> bytes | None:
         """Return the end of the range that contains `key`, which must be in the union."""

@@ -35,6 +35,11 @@ SCHEDULED_PER_CALL: Final = 400
 _ID_MASK: Final = (1 << 64) - 1
 _UNSORTED_KEYS_MAX: Final = 16
 
+# The protobuf tags of leasepb.Lease. All three fields are varints.
+_ID_TAG: Final = 0x08
+_TTL_TAG: Final = 0x10
+_REMAINING_TTL_TAG: Final = 0x18
+
 
 class Lessor:
     """Manages all leases in the store.
@@ -57,6 +62,7 @@ class Lessor:
         self._queue: SortedList = SortedList()  # (queued, ID) for each lease that can expire
         self._revoking: set[int] = set()  # returned by `due` but not yet revoked
         self._paused_seconds = 0.0
+
         self.primary = False
         self._epoch = 0  # incremented on each role change; see `_get`
         self._inherited: list[int] = []  # leases that predate the promotion and may not be queued yet
@@ -78,12 +84,15 @@ class Lessor:
             raise Refused(LEASE_TTL_TOO_LARGE)
         if lease_id in self._leases:
             raise Refused(LEASE_EXISTS)
+
         lease = Lease(lease_id, ttl)
         lease.epoch = self._epoch
         self._leases[lease_id] = lease
+
         if self.primary:
             self._expire_at(lease, now - self._paused_seconds + lease.ttl)
             self._checkpoints.plan(lease, now - self._paused_seconds)
+
         self._persist(lease)
         return lease.ttl
 
@@ -100,6 +109,7 @@ class Lessor:
         """Remove a lease. Its keys must already have been deleted."""
         lease = self._leases.pop(lease_id)
         invariant(not lease.keys, "a lease was removed while keys were attached", lease=lease_id)
+
         self._revoking.discard(lease_id)
         self._unqueue(lease)
         self._backend.delete(Bucket.LEASE, _stored_id(lease_id))
@@ -109,6 +119,7 @@ class Lessor:
         old = self._of_key.get(key)
         if old == lease_id:
             return
+
         if old is not None:
             self._leases[old].keys.discard(key)
         if lease_id:
@@ -135,8 +146,11 @@ class Lessor:
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.remaining_ttl = remaining_ttl
-            # Any checkpoint proposed before a renewal and still unapplied at this point has been lost.
-            lease.unapplied_checkpoints = max(0, lease.unapplied_checkpoints - 1) if remaining_ttl else 0
+            if remaining_ttl:
+                lease.unapplied_checkpoints = max(0, lease.unapplied_checkpoints - 1)
+            else:
+                # Any checkpoint proposed before a renewal and still unapplied at this point has been lost.
+                lease.unapplied_checkpoints = 0
             self._persist(lease)
 
     # --- expiry, known only to the primary
@@ -149,15 +163,21 @@ class Lessor:
         holder is keeping it alive.
         """
         self.demote()
+
         self.primary = True
-        self._inherited, self._inherited_from = list(self._leases), now - self._paused_seconds + extend
+        self._inherited = list(self._leases)
+        self._inherited_from = now - self._paused_seconds + extend
         self._schedule_inherited()
 
     def demote(self) -> None:
         """Step down as the primary. Leases no longer expire on this member."""
         self.primary = False
         self._epoch += 1
-        self._queue, self._revoking, self._inherited, self._inherited_ttls = SortedList(), set(), [], Counter()
+
+        self._queue = SortedList()
+        self._revoking = set()
+        self._inherited = []
+        self._inherited_ttls = Counter()
         self._checkpoints.clear()
 
     def renew(self, lease_id: int, now: float) -> int:
@@ -173,6 +193,7 @@ class Lessor:
         now -= self._paused_seconds
         if lease is None or lease_id in self._revoking or lease.expiry <= now:
             return 0
+
         self._checkpoints.plan(lease, now)
         lease.expiry = now + lease.ttl
         if lease.queued > lease.expiry:  # `due` reschedules a queue entry that fires too early
@@ -187,16 +208,22 @@ class Lessor:
         """
         now -= self._paused_seconds
         self._schedule_inherited()
-        queue, leases = self._queue, self._leases
+
+        queue = self._queue
+        leases = self._leases
         expired: list[int] = []
         requeued = 0
-        while queue and queue[0][0] <= now and len(expired) < limit and requeued < SCHEDULED_PER_CALL:
-            lease_id = queue[0][1]
+        while queue and len(expired) < limit and requeued < SCHEDULED_PER_CALL:
+            queued, lease_id = queue[0]
+            if queued > now:
+                break
+
             lease = leases[lease_id]
             if lease.expiry > now and lease_id not in self._revoking:  # renewed in the meantime
                 self._enqueue(lease, lease.expiry)
                 requeued += 1
                 continue
+
             expired.append(lease_id)
             self._revoking.add(lease_id)
             self._enqueue(lease, now + REVOKE_RETRY_SECONDS)
@@ -209,7 +236,11 @@ class Lessor:
 
     def next_due(self) -> float | None:
         """Return the earliest time at which `due` can return a lease, or None if no lease can expire."""
-        return self._queue[0][0] + self._paused_seconds if self._queue else None
+        if not self._queue:
+            return None
+        queued: float
+        queued, _ = self._queue[0]
+        return queued + self._paused_seconds
 
     def lengthen_all(self, pause: float) -> None:
         """Extend all leases by the duration of a process pause, during which they could not be renewed."""
@@ -245,6 +276,7 @@ class Lessor:
         lease = self._leases.get(lease_id)
         if lease is None:
             return None
+
         keys: Any = lease.keys
         if not isinstance(keys, SortedSet):
             if len(keys) <= _UNSORTED_KEYS_MAX:
@@ -273,7 +305,9 @@ class Lessor:
     def is_expired(self, lease_id: int, now: float) -> bool:
         """Return whether a lease has expired but has not yet been revoked."""
         lease = self._get(lease_id)
-        return lease is not None and (lease_id in self._revoking or lease.expiry <= now - self._paused_seconds)
+        if lease is None:
+            return False
+        return lease_id in self._revoking or lease.expiry <= now - self._paused_seconds
 
     def ids(self) -> list[int]:
         """Return the IDs of all leases."""
@@ -284,7 +318,8 @@ class Lessor:
         pairs = []
         for lease_id in ids:
             lease = self._get(lease_id)
-            pairs.append((lease.expiry if lease else 0.0, lease_id))
+            expiry = lease.expiry if lease else 0.0
+            pairs.append((expiry, lease_id))
             yield 2
         return (yield from sorted_steps(pairs))
 
@@ -296,6 +331,7 @@ class Lessor:
             lease = decode(record)
             self._leases[lease.id] = lease
             yield 2
+
         for key, lease_id in keys.items():
             if lease_id in self._leases:
                 self.attach(lease_id, key)
@@ -303,7 +339,8 @@ class Lessor:
 
     def adopt(self, loaded: Lessor) -> None:
         """Adopt the leases of a freshly loaded lessor. They do not expire until `promote` is called."""
-        self._leases, self._of_key = loaded._leases, loaded._of_key
+        self._leases = loaded._leases
+        self._of_key = loaded._of_key
         self.demote()
 
     # --- internals
@@ -325,18 +362,25 @@ class Lessor:
     def _get(self, lease_id: int) -> Lease | None:
         """Return a lease, lazily updating its times for the current role. A role change cannot visit every lease."""
         lease = self._leases.get(lease_id)
-        if lease is not None and lease.epoch != self._epoch:
-            lease.epoch, lease.unapplied_checkpoints = self._epoch, 0
-            lease.expiry = lease.queued = lease.checkpoint_at = math.inf
-            if self.primary:
-                # Spread out coinciding expiries to limit the revocation rate, like etcd's Promote.
-                ttl = lease.failover_ttl
-                self._expire_at(lease, self._inherited_from + ttl + self._inherited_ttls[ttl] // REVOKES_PER_SECOND)
-                self._inherited_ttls[ttl] += 1
-                self._checkpoints.inherit(lease)
+        if lease is None or lease.epoch == self._epoch:
+            return lease
+
+        # Its times belong to an earlier role.
+        lease.epoch = self._epoch
+        lease.unapplied_checkpoints = 0
+        lease.expiry = lease.queued = lease.checkpoint_at = math.inf
+
+        if self.primary:
+            # Spread out coinciding expiries to limit the revocation rate, like etcd's Promote.
+            ttl = lease.failover_ttl
+            delay = self._inherited_ttls[ttl] // REVOKES_PER_SECOND
+            self._expire_at(lease, self._inherited_from + ttl + delay)
+            self._inherited_ttls[ttl] += 1
+            self._checkpoints.inherit(lease)
         return lease
 
     def _schedule_inherited(self) -> None:
+        """Add some of the leases that predate the promotion to the expiry queue, which `_get` does on first use."""
         for _ in range(min(len(self._inherited), SCHEDULED_PER_CALL)):
             self._get(self._inherited.pop())
 
@@ -378,19 +422,25 @@ class Lease:
 
 def encode(lease: Lease) -> bytes:
     """Encode a lease as leasepb.Lease, so that the record can be copied unchanged into an etcd snapshot."""
-    out = b"\x08%b\x10%b" % (varint(lease.id), varint(lease.ttl))
-    return b"%b\x18%b" % (out, varint(lease.remaining_ttl)) if lease.remaining_ttl else out
+    record = b"%c%b%c%b" % (_ID_TAG, varint(lease.id), _TTL_TAG, varint(lease.ttl))
+    if lease.remaining_ttl:
+        record += b"%c%b" % (_REMAINING_TTL_TAG, varint(lease.remaining_ttl))
+    return record
 
 
 def decode(record: bytes) -> Lease:
     """Decode a record created by `encode`."""
     fields = {}
-    at = 0
-    while at < len(record):
-        tag = record[at]
-        fields[tag], at = read_varint(record, at + 1)
-    lease_id = fields.get(0x08, 0)
-    return Lease(lease_id - (1 << 64) if lease_id >> 63 else lease_id, fields.get(0x10, 0), fields.get(0x18, 0))
+    offset = 0
+    while offset < len(record):
+        tag = record[offset]
+        fields[tag], offset = read_varint(record, offset + 1)
+
+    # The ID is a signed 64-bit number, but was read as an unsigned one.
+    lease_id = fields.get(_ID_TAG, 0)
+    if lease_id >> 63:
+        lease_id -= 1 << 64
+    return Lease(id=lease_id, ttl=fields.get(_TTL_TAG, 0), remaining_ttl=fields.get(_REMAINING_TTL_TAG, 0))
 
 
 def _stored_id(lease_id: int) -> bytes:
@@ -430,19 +480,26 @@ class CheckpointSchedule:
 
     def due(self, leases: Mapping[int, Lease], now: float, limit: int) -> list[tuple[int, int]]:
         """Return (ID, remaining seconds rounded up) for leases that need a checkpoint now."""
-        queue, interval = self._queue, self._interval
+        queue = self._queue
+        interval = self._interval
         checkpoints: list[tuple[int, int]] = []
-        while queue and queue[0][0] <= now and len(checkpoints) < limit:
-            time, lease_id = heappop(queue)
+        while queue and len(checkpoints) < limit:
+            time, lease_id = queue[0]
+            if time > now:
+                break
+            heappop(queue)
+
             lease = leases.get(lease_id)
             if lease is None or lease.checkpoint_at != time:
-                continue
+                continue  # a stale entry
+
             lease.checkpoint_at = math.inf
-            due, left = self._due_time(lease), lease.expiry - now
-            if due <= now and left > 0:
+            due = self._due_time(lease)
+            remaining = lease.expiry - now
+            if due <= now and remaining > 0:
                 lease.unapplied_checkpoints += 1
-                checkpoints.append((lease_id, math.ceil(left)))
-                if left > interval:
+                checkpoints.append((lease_id, math.ceil(remaining)))
+                if remaining > interval:
                     self._schedule(lease, now + interval)
             elif due > now and lease.failover_ttl > interval:
                 # `failover_ttl` may be about to change, because the entry that clears the checkpoint may not have been
@@ -451,6 +508,7 @@ class CheckpointSchedule:
         return checkpoints
 
     def _due_time(self, lease: Lease) -> float:
+        """Return the time from which a new leader would extend the lease by more than the interval."""
         return lease.expiry - lease.failover_ttl + self._interval
 
     def _schedule(self, lease: Lease, time: float) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from types import GeneratorType
-from typing import Any
+from typing import Any, Final
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
@@ -36,6 +36,18 @@ from coord.server.watch.hub import WatchHub
 
 Response = Any  # a response message from rpc.proto, or its encoding
 Handler = Callable[[Any], Response]
+
+# Frequent responses are encoded by hand. These are their protobuf fields: a tag, followed by a placeholder for a
+# varint, or by two for a length and the content.
+_HEADER_FIELD: Final = b"\x0a%c%b"  # of every response; its four numbers are so short that the length is one byte
+_CLUSTER_ID_FIELD: Final = b"\x08%b"  # of ResponseHeader, like the next three
+_MEMBER_ID_FIELD: Final = b"\x10%b"
+_REVISION_TAG: Final = b"\x18"
+_RAFT_TERM_TAG: Final = b"\x20"
+_PREV_KV_FIELD: Final = b"\x12%b%b"  # of PutResponse
+
+_RESPONSE_OVERHEAD_BYTES: Final = 512 * 1024
+"""How much a fragment of a watch response may exceed the size limit for requests."""
 
 
 class StateMachine:
@@ -65,14 +77,19 @@ class StateMachine:
         self.auth = AuthStore(backend, self.lessor, Logins(now, auth_token_ttl))
         self.v2 = V2Store(backend)
         self.times = RevisionTimes(backend)
-        self._ids = b"\x08%b\x10%b" % (varint(cluster_id), varint(member_id))
-        self._cluster_id, self._member_id = cluster_id, member_id
+
+        self._ids = _CLUSTER_ID_FIELD % varint(cluster_id) + _MEMBER_ID_FIELD % varint(member_id)
+        self._cluster_id = cluster_id
+        self._member_id = member_id
         self._term = term
         self._now = now
         self._header_revision = self._header_term = -1  # what `_header` was encoded for
         self._header = b""
-        self.watch_hub = WatchHub(self.store, self.encode_header, max_response_bytes=max_request_bytes + 512 * 1024)
+
+        max_response_bytes = max_request_bytes + _RESPONSE_OVERHEAD_BYTES
+        self.watch_hub = WatchHub(self.store, self.encode_header, max_response_bytes=max_response_bytes)
         self.writer = Writer(self.store, self.lessor)
+
         self._handlers: dict[str, Handler] = {
             "put": self._put,
             "delete_range": self._delete_range,
@@ -99,7 +116,9 @@ class StateMachine:
             Refused: See `begin`.
         """
         response = self.begin(envelope)
-        return finish(response) if isinstance(response, GeneratorType) else response
+        if isinstance(response, GeneratorType):
+            return finish(response)
+        return response
 
     def begin(self, envelope: Envelope, *, answered: bool = True) -> Response | Steps[Response]:
         """Apply a command and return its response, or steps that must finish before the next command starts.
@@ -115,26 +134,35 @@ class StateMachine:
             self.alarms.check(kind, envelope)
         if self.auth.enabled:
             self.auth.authorize(kind, envelope)
+
         if not answered:
             # This must come after the permission check, so that every member checks the same keys.
             if kind == "put":  # most of a follower's entries
                 return self._put(envelope.put, answered=False)
             drop_reads(envelope)
-        return self._handlers.get(kind, _unknown)(getattr(envelope, kind, kind))
+
+        handler = self._handlers.get(kind, _unknown)
+        request = getattr(envelope, kind, kind)  # without a known body, `_unknown` gets the kind to report
+        return handler(request)
 
     def _put(self, request: pb.PutRequest, *, answered: bool = True) -> bytes | Steps[bytes]:
         """Write one key and return the encoded PutResponse. The caller only sends it, so no message is built."""
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
+
         if not answered:
             request.prev_kv = False
         previous = writer.put(request)
         self.store.commit()
+
         response = self.header_field() if answered else b""
         if previous is not None:
-            response += b"\x12%b%b" % (varint(len(previous)), previous)
-        return self._publish_steps(response) if self.watch_hub.unpublished else response
+            response += _PREV_KV_FIELD % (varint(len(previous)), previous)
+
+        if self.watch_hub.unpublished:
+            return self._publish_steps(response)
+        return response
 
     def _publish_steps(self, response: Response) -> Steps[Response]:
         yield from self.watch_hub.publish()
@@ -150,11 +178,13 @@ class StateMachine:
         return self._commit_steps(self.writer.revoke(request.ID))
 
     def _commit_steps(self, writes: Steps[Response]) -> Steps[Response]:
+        """Run a command's writes, commit them as one revision, notify the watchers, and return the response."""
         try:
             response = yield from writes
         except Refused:
             invariant(not self.store.changed, "a command was refused after it had written")
             raise
+
         self.store.commit()
         if self.watch_hub.unpublished:
             yield from self.watch_hub.publish()
@@ -196,6 +226,7 @@ class StateMachine:
         return response
 
     def _change_auth(self, change: Callable[[Any], None], response: Any, request: Any) -> Response:
+        """Apply a change to users or roles. `response` is the class of its response, which has only a header."""
         change(request)
         return response.FromString(self.header_field())
 
@@ -204,7 +235,10 @@ class StateMachine:
     def get(self, key: bytes) -> bytes:
         """Return the encoded RangeResponse for a request that has only a key. This is the most common read."""
         store = self.store
-        record = store.get_at(key, store.revision) if store.changed else store.get(key)
+        if store.changed:  # a command is between two steps, and its writes must not be visible yet
+            record = store.get_at(key, store.revision)
+        else:
+            record = store.get(key)
         return self.header_field() + ranges.encode_single(record)
 
     def range(self, request: pb.RangeRequest) -> bytes:
@@ -215,6 +249,8 @@ class StateMachine:
         """
         if request.revision > 0 or request.range_end or self.store.changed:
             return b"".join(finish(self.range_steps(request)))
+
+        # For one key at the latest revision, skip the cost of the generators.
         return self.header_field() + ranges.single_key(self.store, request)
 
     def range_steps(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
@@ -225,9 +261,11 @@ class StateMachine:
         Raises:
             Refused: If the revision is compacted or in the future.
         """
-        store, parts = self.store, [self.header_field()]
+        store = self.store
+        parts = [self.header_field()]
         if request.revision > 0:
             store.check_readable(request.revision)
+
         with store.pinned():
             for units, part in ranges.read(store, request, store.revision):
                 if part:
@@ -254,21 +292,26 @@ class StateMachine:
         """
         header = self.header_field()
         with self.store.pinned():
-            found = yield from Transaction(self.store, self.writer).run(request)
-        response: pb.TxnResponse = _with_header(found, header)
+            without_header = yield from Transaction(self.store, self.writer).run(request)
+        response: pb.TxnResponse = _with_header(without_header, header)
         return response
 
     def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> Steps[pb.LeaseTimeToLiveResponse]:
         """Return the remaining and granted TTLs as of this call. The TTL is -1 if the lease does not exist."""
         response = pb.LeaseTimeToLiveResponse.FromString(self.header_field())
-        response.ID, response.TTL = request.ID, -1
-        if exists := request.ID in self.lessor:
+        response.ID = request.ID
+        response.TTL = -1
+        keys: list[bytes] = []
+        if request.ID in self.lessor:
             response.TTL = int(self.lessor.remaining(request.ID, self._now()))
             response.grantedTTL = self.lessor.granted_ttl(request.ID)
-        keys = self.lessor.keys_of(request.ID) if exists and request.keys else []
+            if request.keys:
+                keys = self.lessor.keys_of(request.ID)
 
+        # Only this part is a generator, so that the lease is read now instead of at the first step.
         def add_keys() -> Steps[pb.LeaseTimeToLiveResponse]:
-            for key in (yield from sorted_steps(keys)):
+            ordered = yield from sorted_steps(keys)
+            for key in ordered:
                 response.keys.append(key)
                 yield 1
             return response
@@ -281,10 +324,13 @@ class StateMachine:
         Raises:
             Refused: If the caller may not read the keys of every lease.
         """
-        response, ids = pb.LeaseLeasesResponse.FromString(self.header_field()), self.lessor.ids()
+        response = pb.LeaseLeasesResponse.FromString(self.header_field())
+        ids = self.lessor.ids()
 
+        # Only this part is a generator, so that the IDs are read now instead of at the first step.
         def add_leases() -> Steps[pb.LeaseLeasesResponse]:
-            for _, lease_id in (yield from self.lessor.by_expiry(ids)):
+            ordered = yield from self.lessor.by_expiry(ids)
+            for _, lease_id in ordered:
                 if self.auth.enabled:
                     self.auth.check_leases(caller, (lease_id,))
                 response.leases.add(ID=lease_id)
@@ -305,14 +351,17 @@ class StateMachine:
         """
         if revision > 0:
             self.store.check_readable(revision)
-        at = revision or self.store.revision
+
+        # Read these before hashing, because commands may be applied between steps.
+        hash_revision = revision or self.store.revision
         compacted = self.store.compact_revision
         header = self.header_field()
-        digest = yield from hash_steps(self.store, at)
+        digest = yield from hash_steps(self.store, hash_revision)
+
         response = pb.HashKVResponse.FromString(header)
         response.hash = digest
         response.compact_revision = compacted
-        response.hash_revision = at
+        response.hash_revision = hash_revision
         return response
 
     @property
@@ -351,20 +400,24 @@ class StateMachine:
         self.auth.load()
         yield from self.v2.load()
         yield from self.times.load()
-        yield from self.lessor.load((yield from self.store.load()))
+        lease_of_key = yield from self.store.load()
+        yield from self.lessor.load(lease_of_key)
 
     def adopt(self, loaded: StateMachine) -> None:
         """Adopt the state loaded from the snapshot that has just replaced the backend's data."""
-        skipped = self.store.revision + 1
+        first_skipped = self.store.revision + 1
         self.store.adopt(loaded.store)
         self.lessor.adopt(loaded.lessor)
         self.v2.adopt(loaded.v2)
         self.times.adopt(loaded.times)
+
+        # These are small enough to be loaded again.
         self.alarms.load()
         self.members.load()
         self.auth.logins.clear()  # the skipped entries may have revoked them
         self.auth.load()
-        self.watch_hub.revisions_skipped(skipped)
+
+        self.watch_hub.revisions_skipped(first_skipped)
 
     def restore(self) -> None:
         """Like `restore_steps`, but without yielding."""
@@ -383,10 +436,12 @@ class StateMachine:
 
     def header_field(self) -> bytes:
         """Return the current header encoded as response field 1. It is cached until the revision or term changes."""
-        revision, term = self.store.revision, self._term()
+        revision = self.store.revision
+        term = self._term()
         if revision != self._header_revision or term != self._header_term:
             self._header = self._encode_header(revision, term)
-            self._header_revision, self._header_term = revision, term
+            self._header_revision = revision
+            self._header_term = term
         return self._header
 
     def encode_header(self, revision: int) -> bytes:
@@ -396,13 +451,14 @@ class StateMachine:
     def _encode_header(self, revision: int, term: int) -> bytes:
         header = self._ids
         if revision:
-            header += b"\x18" + varint(revision)
+            header += _REVISION_TAG + varint(revision)
         if term:
-            header += b"\x20" + varint(term)
-        return b"\n%c%b" % (len(header), header)  # four numbers are shorter than 128 bytes
+            header += _RAFT_TERM_TAG + varint(term)
+        return _HEADER_FIELD % (len(header), header)
 
 
 def _with_header(response: Response | None, header: bytes) -> Response:
+    """Add the encoded header to a response. None stands for a response that was too large, and raises `Refused`."""
     if response is None:
         raise Refused(RESPONSE_TOO_LARGE)
     response.MergeFromString(header)
@@ -411,4 +467,4 @@ def _with_header(response: Response | None, header: bytes) -> Response:
 
 def _unknown(kind: object) -> Response:
     """Fail on an entry that this version does not recognize. Skipping it would make this member diverge."""
-    invariant(False, "a log entry has an unknown kind", kind=kind)
+    invariant(condition=False, what="a log entry has an unknown kind", kind=kind)

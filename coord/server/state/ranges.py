@@ -8,7 +8,7 @@ Source: etcd server/etcdserver/txn/range.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
@@ -16,7 +16,18 @@ from typing import Any, Final, TypeAlias
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import UNIMPLEMENTED, Refused, Status
-from coord.server.mvcc.records import REVISION_KEY_LEN, Record, decode_record, varint, without_value
+from coord.server.mvcc.records import (
+    CREATE_POSITION,
+    KEY_POSITION,
+    MOD_POSITION,
+    REVISION_KEY_LEN,
+    VALUE_POSITION,
+    VERSION_POSITION,
+    Record,
+    decode_record,
+    varint,
+    without_value,
+)
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES
 
@@ -24,6 +35,7 @@ SLICE: Final = 500
 """The number of keys processed per step."""
 
 LARGE: Final = 1000
+"""The number of keys above which a read counts as large, and the work units in one chunk of a RangeStream."""
 
 OPEN_END: Final = b"\x00"
 """The `range_end` of a range with no upper bound."""
@@ -32,16 +44,31 @@ Range = pb.RangeRequest
 Parts: TypeAlias = Iterator[tuple[int, bytes]]
 """The work units and encoded response fields of each step. A step that only scans yields b""."""
 
-_FIELDS: Final = {Range.KEY: 0, Range.CREATE: 1, Range.MOD: 2, Range.VERSION: 3, Range.VALUE: 4}
+_SORT_POSITIONS: Final = {
+    Range.KEY: KEY_POSITION,
+    Range.CREATE: CREATE_POSITION,
+    Range.MOD: MOD_POSITION,
+    Range.VERSION: VERSION_POSITION,
+    Range.VALUE: VALUE_POSITION,
+}
 """Positions of the sort targets in a `Record`."""
-_FIRST: Final = itemgetter(0)
+_SORT_VALUE: Final = itemgetter(0)  # of a pair (sort value, revision key)
+
+# The protobuf fields of a RangeResponse, which is encoded by hand so that stored records need not be decoded.
+_KV_FIELD: Final = b"\x12%b%b"  # one element of `kvs`: its length, and the record
+_MORE_IS_TRUE: Final = b"\x18\x01"
+_COUNT_TAG: Final = b"\x20"
+_COUNT_IS_ONE: Final = _COUNT_TAG + varint(1)
+_SINGLE_KV_RESPONSE: Final = _KV_FIELD + _COUNT_IS_ONE
 
 
 def bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Return the key range of a request as [start, end). An end of None means no upper bound."""
     if not range_end:
         return key, key + b"\0"
-    return key, None if range_end == OPEN_END else range_end
+    if range_end == OPEN_END:
+        return key, None
+    return key, range_end
 
 
 def check_streamable(request: pb.RangeRequest) -> None:
@@ -60,10 +87,15 @@ def is_large(store: Store, request: pb.RangeRequest) -> bool:
     """Return whether a read may have to scan many keys. Runs in O(log n)."""
     if not request.range_end:
         return False
+
     start, end = bounds(request.key, request.range_end)
     if request.revision > 0:
         return store.index.count_with_deleted(start, end) > LARGE
-    if request.count_only or (0 < request.limit <= LARGE and _ordered_by_key(request) and not _has_filter(request)):
+
+    # At the latest revision, the index knows the count, so a read in key order can stop at its limit.
+    if request.count_only:
+        return False
+    if 0 < request.limit <= LARGE and _ordered_by_key(request) and not _has_filter(request):
         return False
     return len(store.index.live) > LARGE and store.index.count(start, end) > LARGE
 
@@ -72,13 +104,17 @@ def single_key(store: Store, request: pb.RangeRequest) -> bytes:
     """Read the latest record for a single key, even if uncommitted."""
     if request.count_only:
         return _encode_count(int(request.key in store.index.live))
+
     record = store.get(request.key)
     if record is None:
         return b""
+
     if _has_filter(request):
         decoded = decode_record(record)
-        if not _make_filter(request)(decoded.create, decoded.mod):
-            return b"\x20\x01"
+        passes = _make_filter(request)
+        if not passes(decoded.create, decoded.mod):
+            return _COUNT_IS_ONE  # the count includes keys that are filtered out
+
     if request.keys_only:
         record = _without_value(request, record)
     return encode_single(record)
@@ -86,23 +122,33 @@ def single_key(store: Store, request: pb.RangeRequest) -> bytes:
 
 def encode_single(record: bytes | None) -> bytes:
     """Encode the result of reading one key, which has no record if it does not exist."""
-    return b"" if record is None else b"\x12%b%b\x20\x01" % (varint(len(record)), record)
+    if record is None:
+        return b""
+    return _SINGLE_KV_RESPONSE % (varint(len(record)), record)
 
 
 def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts:
     """Read a range at a readable revision. The response has no header."""
     revision = request.revision if request.revision > 0 else default_revision
+    # At the newest revision, the index answers some requests without a scan.
     is_newest = revision == store.read_revision
     if is_newest and not request.range_end:
-        found = single_key(store, request)
-        return iter([(2 + len(found) // UNIT_BYTES, found)])
-    if not (request.count_only or (_ordered_by_key(request) and not _has_filter(request))):
-        if is_newest and not store.index.count(*bounds(request.key, request.range_end)):  # as for every free lock
-            return iter([(2, b"")])
-        return _filtered_or_sorted(store, request, revision)
-    if is_newest and request.count_only:
-        return iter([(2, _encode_count(store.index.count(*bounds(request.key, request.range_end))))])
-    return _in_key_order(store, request, revision)
+        fields = single_key(store, request)
+        return iter([(2 + len(fields) // UNIT_BYTES, fields)])
+
+    # Order and filters do not affect a count.
+    if request.count_only:
+        if is_newest:
+            count = store.index.count(*bounds(request.key, request.range_end))
+            return iter([(2, _encode_count(count))])
+        return _in_key_order(store, request, revision)
+
+    if _ordered_by_key(request) and not _has_filter(request):
+        return _in_key_order(store, request, revision)
+
+    if is_newest and not store.index.count(*bounds(request.key, request.range_end)):  # as for every free lock
+        return iter([(2, b"")])
+    return _filtered_or_sorted(store, request, revision)
 
 
 def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable[[], bytes]) -> Parts:
@@ -113,18 +159,25 @@ def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable
     Raises:
         Refused: If the revision is in the future or is compacted before the read finishes.
     """
-    revision, header = request.revision if request.revision > 0 else store.revision, encode_header()
+    revision = request.revision if request.revision > 0 else store.revision
+    header = encode_header()
     store.check_readable(revision)
+
+    # Collect parts into chunks. Steps that only scan do not count towards the size of a chunk.
     parts: list[bytes] = []
     cost = 0
     for units, part in read(store, request, revision):
         if part and cost + units > LARGE:
             yield 0, b"".join(parts)
-            parts, cost = [], 0
+            parts = []
+            cost = 0
         parts.append(part)
-        cost += units if part else 0
+        if part:
+            cost += units
         yield units, b""
         store.check_readable(revision)
+
+    # The last part has the count, and is sent separately with the header.
     last = parts.pop()
     yield 0, b"".join(parts)
     yield 0, header + last
@@ -148,8 +201,10 @@ def _make_filter(request: pb.RangeRequest) -> Callable[[int, int], bool]:
 
     A bound of 0 means unset. Negative bounds have no special meaning.
     """
-    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
-    min_create, max_create = request.min_create_revision, request.max_create_revision
+    min_mod = request.min_mod_revision
+    max_mod = request.max_mod_revision
+    min_create = request.min_create_revision
+    max_create = request.max_create_revision
 
     def passes(create: int, mod: int) -> bool:
         return not (
@@ -165,97 +220,146 @@ def _make_filter(request: pb.RangeRequest) -> Callable[[int, int], bool]:
 def scan(
     store: Store, key: bytes, range_end: bytes, revision: int, first_size: int = 0
 ) -> Iterator[tuple[int, list[tuple[bytes, bytes]]]]:
-    """Yield work units and slices of (key, revision key) for the keys that exist at `revision`, in key order."""
-    index, size = store.index, first_size or SLICE
+    """Yield work units and slices of (key, revision key) for the keys that exist at `revision`, in key order.
+
+    `first_size` is the size of the first slice, for a caller that may need only a few keys.
+    """
+    index = store.index
     if not range_end:
-        stored = index.find(key, revision)
-        yield 1, [] if stored is None else [(key, stored)]
+        rev_key = index.find(key, revision)
+        if rev_key is None:
+            yield 1, []
+        else:
+            yield 1, [(key, rev_key)]
         return
-    end = bounds(key, range_end)[1]
+
+    start = key
+    _, end = bounds(key, range_end)
+    size = first_size or SLICE
     while True:
         # A read at the latest revision can skip deleted keys. This matters for a lock's wait queue, where each release
         # leaves a tombstone until the next compaction.
         if revision == store.read_revision:
-            keys, live = index.select(key, end, size), index.live
-            yield 2 + len(keys) // 4, [(each, live[each][:REVISION_KEY_LEN]) for each in keys]
+            keys = index.select(start, end, size)
+            live = index.live
+            yield 2 + len(keys) // 4, [(key, live[key][:REVISION_KEY_LEN]) for key in keys]
         else:
-            keys, find = index.select_with_deleted(key, end, size), index.find
-            yield 2 + 2 * len(keys), [(each, stored) for each in keys if (stored := find(each, revision)) is not None]
+            keys = index.select_with_deleted(start, end, size)
+            find = index.find
+            yield 2 + 2 * len(keys), [(key, rev_key) for key in keys if (rev_key := find(key, revision)) is not None]
+
         if len(keys) < size:
             return
-        key, size = keys[-1] + b"\0", SLICE
+        start = keys[-1] + b"\0"
+        size = SLICE
 
 
-def describe(store: Store, key: bytes, stored: bytes, *, complete: bool) -> tuple[int, Record | tuple[Any, ...]]:
+def describe(store: Store, key: bytes, rev_key: bytes, *, complete: bool) -> tuple[int, Record | tuple[Any, ...]]:
     """Return work units and a record's fields. The value and lease may be omitted unless `complete` is true."""
+    # The index has the revisions and the version of a key's current record.
     entry = store.index.live.get(key)
-    if not complete and entry is not None and entry.startswith(stored):
+    if not complete and entry is not None and entry.startswith(rev_key):
         return 1, (key, *store.index.metadata(key))
-    record = store.fetch(stored)
+
+    record = store.fetch(rev_key)
     return 3 + len(record) // UNIT_BYTES, decode_record(record)
 
 
 def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
     """Read records in key order. Unless their number is known, the scan continues past the limit to count them."""
     limit = max(request.limit, 0)
-    count = _known_count(store, request, revision) if limit else None
-    taken, seen, last = 0, 0, b""
-    for units, found in scan(store, request.key, request.range_end, revision, min(limit, SLICE)):
-        seen += len(found)
+    known_count = _known_count(store, request, revision) if limit else None
+
+    count = 0  # keys in the range
+    returned = 0  # keys in the response
+    last_key = b""
+    for units, scanned in scan(store, request.key, request.range_end, revision, first_size=min(limit, SLICE)):
+        count += len(scanned)
         yield units, b""
-        if not request.count_only and (wanted := found[: limit - taken] if limit else found):
-            taken, last = taken + len(wanted), wanted[-1][0]
-            for cost, records in store.fetch_batches([stored for _, stored in wanted]):
+
+        wanted = scanned[: limit - returned] if limit else scanned
+        if wanted and not request.count_only:
+            returned += len(wanted)
+            last_key, _ = wanted[-1]
+            for cost, records in store.fetch_batches([rev_key for _, rev_key in wanted]):
                 yield cost, _encode_kvs(records, request)
-        if count is not None and taken == limit:
-            seen = count
+
+        if known_count is not None and returned == limit:
+            count = known_count
             break
-    more = taken < seen and not request.count_only
-    # Reads without a revision, such as those of a queue's head, are so frequent that they would evict all others.
+
+    # Remember the count for the next page. Reads without a revision, such as those of a queue's head, are so frequent
+    # that they would evict all others.
+    more = returned < count and not request.count_only
     if more and 0 < request.revision <= store.revision:
-        store.index.range_counts.add(last + b"\0", request.range_end, revision, seen - taken)
-    yield 0, _encode_more_and_count(more, seen)
+        store.index.range_counts.add(last_key + b"\0", request.range_end, revision, count - returned)
+    yield 0, _encode_more_and_count(more, count)
 
 
 def _known_count(store: Store, request: pb.RangeRequest, revision: int) -> int | None:
+    """Return the number of keys in the range, or None if only a scan can tell."""
     if revision == store.read_revision:
         return store.index.count(*bounds(request.key, request.range_end))
     return store.index.range_counts.get(request.key, request.range_end, revision)
 
 
 def _filtered_or_sorted(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
-    """Read records with a filter or a custom sort order. Each slice is sorted, then the slices are merged."""
-    limit, passes = max(request.limit, 0), _make_filter(request) if _has_filter(request) else None
+    """Read records with a filter or a custom sort order. Each slice is sorted, then the slices are merged.
+
+    Sorting all keys in one step would block the server.
+    """
+    limit = max(request.limit, 0)
+    passes = _make_filter(request) if _has_filter(request) else None
+    descending = request.sort_order == Range.DESCEND
+    sort_position = _SORT_POSITIONS[request.sort_target]
+    by_value = request.sort_target == Range.VALUE
+
     # Without an explicit order, etcd fetches limit + 1 keys in key order and sorts only those. This is visible to
     # clients.
-    cut = limit + 1 if limit and request.sort_order == Range.NONE and passes is None else 0
-    descending = request.sort_order == Range.DESCEND
-    field, by_value = _FIELDS[request.sort_target], request.sort_target == Range.VALUE
-    slices: list[list[tuple[Any, bytes]]] = []
-    seen = kept = 0
-    for units, found in scan(store, request.key, request.range_end, revision):
-        seen += len(found)
-        selected, cost = [], units
-        for key, stored in found[: cut - kept] if cut else found:
-            more, record = describe(store, key, stored, complete=by_value)
-            if passes is None or passes(record[1], record[2]):
-                selected.append((record[field], stored))
-            cost += more
+    max_candidates = 0  # unlimited
+    if limit and request.sort_order == Range.NONE and passes is None:
+        max_candidates = limit + 1
+
+    # Scan the whole range, and turn each slice into a sorted run of (sort value, revision key).
+    runs: list[list[tuple[Any, bytes]]] = []
+    count = 0  # keys in the range, including those that are filtered out
+    matched = 0  # candidates that passed the filter
+    for units, scanned in scan(store, request.key, request.range_end, revision):
+        count += len(scanned)
+        candidates = scanned[: max_candidates - matched] if max_candidates else scanned
+
+        run = []
+        cost = units
+        for key, rev_key in candidates:
+            record_cost, record = describe(store, key, rev_key, complete=by_value)
+            if passes is None or passes(record[CREATE_POSITION], record[MOD_POSITION]):
+                run.append((record[sort_position], rev_key))
+            cost += record_cost
             if cost >= SLICE:
                 yield cost, b""
                 cost = 0
-        kept += len(selected)
-        selected.sort(key=_FIRST, reverse=descending)
-        slices.append(selected[:limit] if limit else selected)
+        matched += len(run)
+
+        run.sort(key=_SORT_VALUE, reverse=descending)
+        if limit:
+            run = run[:limit]  # the others cannot be in the response
+        runs.append(run)
         yield cost, b""
-    ordered = iter(slices[0]) if len(slices) == 1 else merge(*slices, key=_FIRST, reverse=descending)
-    left = min(limit, kept) if limit else kept
-    while left:
-        batch = [stored for _, stored in islice(ordered, min(SLICE, left))]
-        left -= len(batch)
+
+    # Merge the runs, and fetch the records up to the limit.
+    if len(runs) == 1:
+        ordered: Iterable[tuple[Any, bytes]] = iter(runs[0])
+    else:
+        ordered = merge(*runs, key=_SORT_VALUE, reverse=descending)
+    remaining = min(limit, matched) if limit else matched
+    while remaining:
+        batch = [rev_key for _, rev_key in islice(ordered, min(SLICE, remaining))]
+        remaining -= len(batch)
         for cost, records in store.fetch_batches(batch):
             yield cost + len(records), _encode_kvs(records, request)
-    yield 0, _encode_more_and_count(bool(limit) and kept > limit, seen)
+
+    more = 0 < limit < matched
+    yield 0, _encode_more_and_count(more, count)
 
 
 # --- Encoding
@@ -264,7 +368,7 @@ def _filtered_or_sorted(store: Store, request: pb.RangeRequest, revision: int) -
 def _encode_kvs(records: list[bytes], request: pb.RangeRequest) -> bytes:
     if request.keys_only:
         records = [_without_value(request, record) for record in records]
-    return b"".join([b"\x12%b%b" % (varint(len(record)), record) for record in records])
+    return b"".join([_KV_FIELD % (varint(len(record)), record) for record in records])
 
 
 def _without_value(request: pb.RangeRequest, record: bytes) -> bytes:
@@ -276,8 +380,12 @@ def _without_value(request: pb.RangeRequest, record: bytes) -> bytes:
 
 
 def _encode_more_and_count(more: bool, count: int) -> bytes:
-    return (b"\x18\x01" if more else b"") + _encode_count(count)
+    if more:
+        return _MORE_IS_TRUE + _encode_count(count)
+    return _encode_count(count)
 
 
 def _encode_count(count: int) -> bytes:
-    return b"\x20" + varint(count) if count else b""
+    if not count:
+        return b""  # protobuf omits zero values
+    return _COUNT_TAG + varint(count)

@@ -18,8 +18,8 @@ from coord.server.storage.backend import Bucket, StorageBackend
 UNKNOWN: Final = 0.0
 ROWS_PER_RESPONSE: Final = 5_000
 
-_KEY: Final = struct.Struct(">q")
-_VALUE: Final = struct.Struct(">dB")
+_KEY: Final = struct.Struct(">q")  # revision
+_VALUE: Final = struct.Struct(">dB")  # time, cause
 
 
 class RevisionTimes:
@@ -27,7 +27,10 @@ class RevisionTimes:
 
     def __init__(self, backend: StorageBackend) -> None:
         self._backend = backend
-        self._revisions, self._times, self._causes = array("q"), array("d"), array("B")
+        # The table's columns, sorted by revision.
+        self._revisions = array("q")
+        self._times = array("d")
+        self._causes = array("B")
 
     def stamp(self, revision: int, time: float) -> None:
         """Set the time of the next revision, and of those that follow it."""
@@ -41,12 +44,15 @@ class RevisionTimes:
     def end_lease(self, revision: int, *, expired: bool) -> None:
         """Record that the newest revision deleted the keys of a lease."""
         if self._revisions:
-            self._write(revision, self._times[-1], TimesResponse.EXPIRED if expired else TimesResponse.REVOKED)
+            cause = TimesResponse.EXPIRED if expired else TimesResponse.REVOKED
+            self._write(revision, self._times[-1], cause)
 
     def _write(self, revision: int, time: float, cause: int) -> None:
+        """Store a row, which replaces the last one if that has the same revision."""
         self._backend.put(Bucket.TIMES, _KEY.pack(revision), _VALUE.pack(time, cause))
         if self._revisions and self._revisions[-1] == revision:
-            self._times[-1], self._causes[-1] = time, cause
+            self._times[-1] = time
+            self._causes[-1] = cause
         else:
             self._append(revision, time, cause)
 
@@ -57,8 +63,10 @@ class RevisionTimes:
 
     def read(self, first: int, last: int) -> TimesResponse:
         """Return the first rows that apply to a range of revisions."""
-        start, end = self.rows_before(first), bisect_right(self._revisions, last)
+        start = self.rows_before(first)
+        end = bisect_right(self._revisions, last)
         rows = slice(start, min(end, start + ROWS_PER_RESPONSE))
+
         response = TimesResponse(revisions=self._revisions[rows], times=self._times[rows], more=rows.stop < end)
         response.causes.extend(self._causes[rows])  # type: ignore[arg-type]
         return response
@@ -70,18 +78,24 @@ class RevisionTimes:
     def compact_steps(self, revision: int) -> Steps[None]:
         """Delete the rows that apply only to earlier revisions."""
         while count := min(self.rows_before(revision), STEP):
-            for each in self._revisions[:count]:
-                self._backend.delete(Bucket.TIMES, _KEY.pack(each))
-            del self._revisions[:count], self._times[:count], self._causes[:count]
+            for row_revision in self._revisions[:count]:
+                self._backend.delete(Bucket.TIMES, _KEY.pack(row_revision))
+            del self._revisions[:count]
+            del self._times[:count]
+            del self._causes[:count]
             yield count
 
     def load(self) -> Steps[None]:
         """Read the table from the backend."""
-        self.adopt(RevisionTimes(self._backend))
+        self.adopt(RevisionTimes(self._backend))  # start with an empty table
         for key, value in self._backend.scan(Bucket.TIMES):
-            self._append(*_KEY.unpack(key), *_VALUE.unpack(value))
+            (revision,) = _KEY.unpack(key)
+            time, cause = _VALUE.unpack(value)
+            self._append(revision, time, cause)
             yield 1
 
     def adopt(self, loaded: RevisionTimes) -> None:
         """Adopt a table that was loaded from the backend's current data."""
-        self._revisions, self._times, self._causes = loaded._revisions, loaded._times, loaded._causes
+        self._revisions = loaded._revisions
+        self._times = loaded._times
+        self._causes = loaded._causes

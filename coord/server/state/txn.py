@@ -10,7 +10,7 @@ Source: etcd server/etcdserver/txn/txn.go.
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +18,16 @@ from google.protobuf.message import Message
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, UNKNOWN, Refused, Status
-from coord.server.mvcc.records import REVISION_KEY_LEN, decode_record, varint
+from coord.server.mvcc.records import (
+    CREATE_POSITION,
+    LEASE_POSITION,
+    MOD_POSITION,
+    REVISION_KEY_LEN,
+    VALUE_POSITION,
+    VERSION_POSITION,
+    decode_record,
+    varint,
+)
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps, sorted_steps
 from coord.server.state import ranges
@@ -70,11 +79,11 @@ RESPONSE_TOO_LARGE: Final = Status(UNKNOWN, "the transaction was applied, but it
 
 
 _COMPARED: Final = {
-    Compare.CREATE: (1, "create_revision"),
-    Compare.MOD: (2, "mod_revision"),
-    Compare.VERSION: (3, "version"),
-    Compare.VALUE: (4, "value"),
-    Compare.LEASE: (5, "lease"),
+    Compare.CREATE: (CREATE_POSITION, "create_revision"),
+    Compare.MOD: (MOD_POSITION, "mod_revision"),
+    Compare.VERSION: (VERSION_POSITION, "version"),
+    Compare.VALUE: (VALUE_POSITION, "value"),
+    Compare.LEASE: (LEASE_POSITION, "lease"),
 }
 """For each comparison target, its position in a `Record` and the field that holds the operand."""
 
@@ -89,6 +98,8 @@ INDEXED_TARGETS: Final = frozenset((Compare.CREATE, Compare.MOD, Compare.VERSION
 
 _OPERATION_UNITS: Final = 4
 _DELETED_PER_STEP: Final = 250
+
+_PREV_KV_FIELD: Final = b"\x1a%b%b"  # one element of DeleteRangeResponse.prev_kvs: the tag, its length and the record
 
 
 class Transaction:
@@ -113,54 +124,92 @@ class Transaction:
             Refused: If an operation on the chosen path is invalid. Nothing is written in that case.
         """
         path = yield from self._choose_path(request)
-        for kind, operation in _flatten(path) if path.nested else path.operations:
+
+        operations: Iterable[Operation] = _flatten(path) if path.nested else path.operations
+        for kind, operation in operations:
             self._check(kind, operation)
             if path.nested:  # a flat transaction has few operations, and yielding is costly
                 yield 1
+
         response = pb.TxnResponse()
         yield from self._execute(path, response)
-        return response if self._bytes_left >= 0 else None
+        if self._bytes_left < 0:
+            return None
+        return response
 
     def delete(
         self, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
     ) -> Steps[pb.DeleteRangeResponse | None]:
         """Delete a range. Return `response` without its header, or None if it would be too large."""
-        store, index = self._store, self._store.index
+        store = self._store
+        index = store.index
         start, end = bounds(request.key, request.range_end)
-        keys = index.select(start, end, _DELETED_PER_STEP) if request.range_end else [start] * (start in index.live)
+        if request.range_end:
+            keys = index.select(start, end, _DELETED_PER_STEP)
+        elif start in index.live:
+            keys = [start]
+        else:
+            keys = []
+
         while keys:
             if request.prev_kv and self._bytes_left >= 0:
-                for units, records in store.fetch_batches([index.live[key][:REVISION_KEY_LEN] for key in keys]):
-                    self._add(response, b"".join([b"\x1a%b%b" % (varint(len(each)), each) for each in records]))
+                rev_keys = [index.live[key][:REVISION_KEY_LEN] for key in keys]
+                for units, records in store.fetch_batches(rev_keys):
+                    fields = [_PREV_KV_FIELD % (varint(len(record)), record) for record in records]
+                    self._add(response, b"".join(fields))
                     yield units
+
             response.deleted += len(keys)
             yield self._writer.delete(keys)
-            keys = index.select(start, end, _DELETED_PER_STEP) if len(keys) == _DELETED_PER_STEP else []
-        return response if self._bytes_left >= 0 else None
+
+            if len(keys) != _DELETED_PER_STEP:
+                break
+            # The deleted keys are no longer live, so the same selection returns the next ones.
+            keys = index.select(start, end, _DELETED_PER_STEP)
+
+        if self._bytes_left < 0:
+            return None
+        return response
 
     # --- phase 1: comparisons
 
     def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
-        succeeded, compares = True, request.compare[:]  # `coord.server.state.validation` explains the copies
+        """Evaluate the comparisons of a transaction, and of those nested in the branch that it takes."""
+        compares = request.compare[:]  # `coord.server.state.validation` explains the copies
+        succeeded = True
         for compare in compares:
             holds = self._holds_in_index(compare)
-            if not ((yield from self._holds(compare)) if holds is None else holds):
+            if holds is None:
+                holds = yield from self._holds(compare)
+            if not holds:
                 succeeded = False
                 break
-        path = _Path(succeeded, unpack(request.success if succeeded else request.failure), [])
-        for kind, operation in path.operations:
+
+        branch = request.success if succeeded else request.failure
+        operations = unpack(branch)
+        nested: list[_Path] = []
+        for kind, operation in operations:
             if kind == "request_txn":
-                path.nested.append((yield from self._choose_path(operation)))
-        yield 1 + len(compares) + len(path.operations)
-        return path
+                nested_path = yield from self._choose_path(operation)
+                nested.append(nested_path)
+
+        yield 1 + len(compares) + len(operations)
+        return _Path(succeeded, operations, nested)  # keywords would slow down every transaction
 
     def _holds_in_index(self, compare: pb.Compare) -> bool | None:
         """Evaluate the usual comparison, of one key's revision or version. Return None for any other."""
-        store, target = self._store, compare.target
+        store = self._store
+        target = compare.target
         if target not in INDEXED_TARGETS or compare.range_end or self._revision != store.read_revision:
             return None
-        key, (position, field) = compare.key, _COMPARED[target]
-        current = store.index.metadata(key)[position - 1] if key in store.index.live else 0
+
+        key = compare.key
+        position, field = _COMPARED[target]
+        if key in store.index.live:
+            # The metadata is the part of a `Record` that begins with the create revision.
+            current = store.index.metadata(key)[position - CREATE_POSITION]
+        else:
+            current = 0
         return _satisfies(compare.result, current, getattr(compare, field))
 
     def _holds(self, compare: pb.Compare) -> Steps[bool]:
@@ -171,18 +220,26 @@ class Transaction:
         """
         if compare.target not in _COMPARED:
             return _satisfies(compare.result, 0, 0)
+
         position, field = _COMPARED[compare.target]
-        operand, result, complete = getattr(compare, field), compare.result, field in ("value", "lease")
-        store, any_key = self._store, False
-        for units, found in ranges.scan(store, compare.key, compare.range_end, self._revision):
+        operand = getattr(compare, field)
+        result = compare.result
+        needs_record = field in ("value", "lease")
+
+        store = self._store
+        any_key = False
+        for units, scanned in ranges.scan(store, compare.key, compare.range_end, self._revision):
             yield units
-            for key, stored in found:
-                cost, record = ranges.describe(store, key, stored, complete=complete)
+            for key, rev_key in scanned:
+                cost, record = ranges.describe(store, key, rev_key, complete=needs_record)
                 yield cost
                 if not _satisfies(result, record[position], operand):
                     return False
                 any_key = True
-        return any_key or (compare.target != Compare.VALUE and _satisfies(result, 0, operand))
+
+        if any_key:
+            return True
+        return compare.target != Compare.VALUE and _satisfies(result, 0, operand)
 
     # --- phase 2: checks
 
@@ -207,41 +264,47 @@ class Transaction:
     # --- phase 3: execution
 
     def _execute(self, path: _Path, response: pb.TxnResponse) -> Steps[None]:
+        """Run the operations on a path and add their responses. Each one sees the writes of those before it."""
         response.succeeded = path.succeeded
+
         nested = iter(path.nested)
         for kind, operation in path.operations:
             answer = response.responses.add()
             match kind:
                 case "request_range" if self._bytes_left >= 0:
-                    found = answer.response_range
-                    found.header.revision = self._revision
+                    range_response = answer.response_range
+                    range_response.header.revision = self._revision
                     for units, part in ranges.read(self._store, operation, self._revision):
-                        if part and not self._add(found, part):
+                        if part and not self._add(range_response, part):
                             break
                         yield units
                 case "request_put":
                     previous = self._writer.put(operation)
-                    self._revision = answer.response_put.header.revision = self._store.read_revision
+                    self._revision = self._store.read_revision
+                    answer.response_put.header.revision = self._revision
                     if previous is not None:
                         self._add(answer.response_put.prev_kv, previous)
                         yield len(previous) // UNIT_BYTES
                 case "request_delete_range":
                     deleted = answer.response_delete_range
                     yield from self.delete(operation, deleted)
-                    self._revision = deleted.header.revision = self._store.read_revision
+                    self._revision = self._store.read_revision
+                    deleted.header.revision = self._revision
                 case "request_txn":
                     answer.response_txn.header.SetInParent()  # etcd sends an empty header
                     yield from self._execute(next(nested), answer.response_txn)
                 case _:
-                    pass
+                    pass  # a read is skipped once the response is too large
             yield _OPERATION_UNITS
 
     def _add(self, response: Message, fields: bytes) -> bool:
         """Add encoded fields to a response. If they would exceed the limit, add nothing and return False."""
         self._bytes_left -= len(fields)
-        if self._bytes_left >= 0:
-            response.MergeFromString(fields)
-        return self._bytes_left >= 0
+        if self._bytes_left < 0:
+            return False
+
+        response.MergeFromString(fields)
+        return True
 
 
 class _Path(NamedTuple):
@@ -255,11 +318,11 @@ class _Path(NamedTuple):
 def _flatten(path: _Path) -> Iterator[Operation]:
     """Yield the operations on a path in execution order, flattening nested transactions."""
     nested = iter(path.nested)
-    for operation in path.operations:
-        if operation[0] == "request_txn":
+    for kind, operation in path.operations:
+        if kind == "request_txn":
             yield from _flatten(next(nested))
         else:
-            yield operation
+            yield kind, operation
 
 
 def _satisfies(result: int, stored: int | bytes, operand: int | bytes) -> bool:
@@ -304,14 +367,19 @@ class Writer:
     def put(self, request: pb.PutRequest) -> bytes | None:
         """Execute a validated put. Return the previous record if requested."""
         store = self._store
-        key, value, lease = request.key, request.value, request.lease
+        key = request.key
+        value = request.value
+        lease = request.lease
+
         previous = None
         if request.prev_kv:
             previous = store.get(key)
         if request.ignore_value or request.ignore_lease:
             value, lease = self._keep_existing(request)
+
         store.put(key, value, lease)
         self.puts += 1
+
         if lease:
             self._lessor.attach(lease, key)
         else:
@@ -325,14 +393,24 @@ class Writer:
         value and no lease, whereas etcd panics.
         """
         record = self._store.get(request.key)
-        value, lease = (b"", 0) if record is None else decode_record(record)[4:]
-        return value if request.ignore_value else request.value, lease if request.ignore_lease else request.lease
+        if record is None:
+            old_value = b""
+            old_lease = 0
+        else:
+            old = decode_record(record)
+            old_value = old.value
+            old_lease = old.lease
+
+        value = old_value if request.ignore_value else request.value
+        lease = old_lease if request.ignore_lease else request.lease
+        return value, lease
 
     def delete(self, keys: list[bytes]) -> int:
         """Delete existing keys, given in ascending order. Return the number of work units."""
         self.deletes += len(keys)
         self._store.delete(keys)
-        return len(keys) + self._lessor.detach_many(keys) + sum(map(len, keys)) // UNIT_BYTES
+        detached = self._lessor.detach_many(keys)
+        return len(keys) + detached + sum(map(len, keys)) // UNIT_BYTES
 
     def revoke(self, lease_id: int) -> Steps[pb.LeaseRevokeResponse]:
         """Delete a lease and its keys, in ascending key order. Return the response without its header.
@@ -341,8 +419,10 @@ class Writer:
             Refused: If the lease does not exist (LEASE_NOT_FOUND).
         """
         self._lessor.check(lease_id)
+
         ordered = yield from sorted_steps(self._lessor.keys_of(lease_id))
         while keys := list(islice(ordered, _DELETED_PER_STEP)):
             yield len(keys) + self.delete(keys)
+
         self._lessor.forget(lease_id)
         return pb.LeaseRevokeResponse()

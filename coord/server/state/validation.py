@@ -68,6 +68,7 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
         Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
     """
     for branch in _check_operations(request, max_ops):
+        # Only a put can conflict with another write, and it may be in a nested transaction.
         kinds = [kind for kind, _ in branch]
         if "request_txn" in kinds or (len(kinds) > 1 and "request_put" in kinds):
             _check_duplicates(branch)
@@ -75,7 +76,14 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
 
 def unpack(branch: Sequence[pb.RequestOp]) -> list[Operation]:
     """Return the operations of a branch. Each access to a message field is slow, so this is done only once."""
-    return [(kind := each.WhichOneof("request") or "", kind and getattr(each, kind)) for each in branch[:]]
+    operations: list[Operation] = []
+    for operation in branch[:]:
+        kind = operation.WhichOneof("request")
+        if kind:
+            operations.append((kind, getattr(operation, kind)))
+        else:
+            operations.append(("", ""))  # an empty operation
+    return operations
 
 
 def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> list[list[Operation]]:
@@ -83,29 +91,34 @@ def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MA
 
     A nested transaction counts as a write. In place of its request, it has the writes of its own two branches.
     """
-    compares, success, failure = request.compare, request.success, request.failure
+    compares = request.compare
+    success = request.success
+    failure = request.failure
     longest = max(len(compares), len(success), len(failure))
     if longest > max_ops or not depth_left:
         raise Refused(statuses.TOO_MANY_OPS)
+
     for compare in compares[:]:
         if not compare.key:
             raise Refused(statuses.KEY_NOT_PROVIDED)
+
     writes: list[list[Operation]] = [[], []]
-    for branch, found in zip((success, failure), writes, strict=True):
+    for branch, branch_writes in zip((success, failure), writes, strict=True):
         for kind, operation in unpack(branch):
             match kind:
                 case "request_range":
                     check_range(operation)
                 case "request_put":
                     check_put(operation)
-                    found.append((kind, operation))
+                    branch_writes.append((kind, operation))
                 case "request_delete_range":
                     check_delete(operation)
-                    found.append((kind, operation))
+                    branch_writes.append((kind, operation))
                 case "request_txn":
-                    found.append((kind, _check_operations(operation, max_ops - longest, depth_left - 1)))
+                    nested_writes = _check_operations(operation, max_ops - longest, depth_left - 1)
+                    branch_writes.append((kind, nested_writes))
                 case _:
-                    raise Refused(statuses.KEY_NOT_FOUND)
+                    raise Refused(statuses.KEY_NOT_FOUND)  # etcd's error for an empty operation
     return writes
 
 
@@ -115,21 +128,29 @@ def _check_duplicates(writes: list[Operation]) -> tuple[set[bytes], KeyRanges]:
     Two etcd quirks are preserved because they are visible to clients. In a delete, the open end "\0" is compared like a
     key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.
     """
-    deleted = [each for kind, each in writes if kind == "request_delete_range"]
-    deletes = KeyRanges([(each.key, each.range_end or each.key + b"\0") for each in deleted])
+    requests = [request for kind, request in writes if kind == "request_delete_range"]
+    deletes = KeyRanges([(request.key, request.range_end or request.key + b"\0") for request in requests])
+
     puts: set[bytes] = set()
     for kind, branches in writes:
         if kind == "request_txn":
             _check_nested(branches, puts, deletes)
-    _add_puts([each.key for kind, each in writes if kind == "request_put"], puts, puts, deletes)
+
+    keys = [request.key for kind, request in writes if kind == "request_put"]
+    _add_puts(keys, conflicting=puts, puts=puts, deletes=deletes)
     return puts, deletes
 
 
 def _check_nested(branches: list[list[Operation]], puts: set[bytes], deletes: KeyRanges) -> None:
-    (success_puts, success_deletes), (failure_puts, failure_deletes) = map(_check_duplicates, branches)
+    """Check the writes of a nested transaction, and add them to `puts` and `deletes`, those of the enclosing branch."""
+    success, failure = branches
+    success_puts, success_deletes = _check_duplicates(success)
+    failure_puts, failure_deletes = _check_duplicates(failure)
+
     before = set(puts)  # only one branch is executed, so the two cannot conflict with each other
-    _add_puts(success_puts, puts, puts, deletes)
-    _add_puts(failure_puts, before, puts, deletes)
+    _add_puts(success_puts, conflicting=puts, puts=puts, deletes=deletes)
+    _add_puts(failure_puts, conflicting=before, puts=puts, deletes=deletes)
+
     deletes.update(success_deletes)
     deletes.update(failure_deletes)
 

@@ -59,7 +59,10 @@ class History:
     def first_index(self) -> int:
         """The oldest index that a watcher can start from."""
         cleared = self.last_index - len(self._events)
-        return cleared + 1 if cleared > INITIAL_INDEX else max(1, self.last_index + 1 - HISTORY_EVENTS)
+        if cleared > INITIAL_INDEX:
+            return cleared + 1
+        # No event has been dropped yet. The indexes up to `INITIAL_INDEX` count as events too.
+        return max(1, self.last_index + 1 - HISTORY_EVENTS)
 
     @property
     def watchers(self) -> list[Watcher]:
@@ -70,11 +73,13 @@ class History:
         """Record an event and notify its watchers. `deleted` lists the keys that the event deleted."""
         self._append(event)
         self._backend.put(Bucket.V2, _event_record(event), event.SerializeToString())
+
         # Always keep the last event, because the index is recovered from it on restart.
-        while len(self._events) > (1 if self._bytes > HISTORY_BYTES else HISTORY_EVENTS):
+        while len(self._events) > HISTORY_EVENTS or (self._bytes > HISTORY_BYTES and len(self._events) > 1):
             oldest = self._events.popleft()
             self._bytes -= oldest.ByteSize()
             self._backend.delete(Bucket.V2, _event_record(oldest))
+
         if self._watchers and not event.refresh:
             for watcher in list(self._watchers_of(event.node.key, deleted)):
                 self._notify(watcher, event)
@@ -85,14 +90,18 @@ class History:
         self.last_index = event.node.modified_index
 
     def _watchers_of(self, key: str, deleted: Sequence[str]) -> Iterator[Watcher]:
+        """Yield the watchers to notify of an event on `key`: those on the affected keys, then recursive ones above."""
         # As in etcd, a stream receives the deletion of its own key twice.
-        for each in (*filter(self._watchers.__contains__, deleted), key):
-            yield from self._watchers.get(each, ())
+        watched = [deleted_key for deleted_key in deleted if deleted_key in self._watchers]
+        for affected in (*watched, key):
+            yield from self._watchers.get(affected, ())
+
         for parent in parents_of(key):
             if not is_hidden(key, parent):
                 yield from (watcher for watcher in self._watchers.get(parent, ()) if watcher.recursive)
 
     def _notify(self, watcher: Watcher, event: V2Event) -> None:
+        """Queue an event for a watcher, or cancel the watcher if its unsent events are older than the history."""
         if watcher.events and watcher.events[0].node.modified_index < self.first_index:
             self.cancel(watcher)  # a stalled client would otherwise keep every event in memory
         elif self.last_index >= watcher.since:
@@ -108,8 +117,10 @@ class History:
         if watcher.since < self.first_index:
             cause = f"the requested history has been cleared [{self.first_index}/{watcher.since}]"
             raise V2Error(Code.HISTORY_CLEARED, cause, self.last_index)
+
         newest_first = islice(reversed(self._events), max(0, self.last_index + 1 - watcher.since))
         watcher.events.extendleft(event for event in newest_first if _matches_past(watcher, event))
+
         self._watchers.setdefault(watcher.key, set()).add(watcher)
 
     def cancel_all(self) -> None:
@@ -119,12 +130,14 @@ class History:
 
     def cancel(self, watcher: Watcher) -> None:
         """Stop delivering events to a watcher."""
-        if not watcher.cancelled:
-            watcher.cancelled = True
-            watcher.wake()
-            self._watchers[watcher.key].remove(watcher)
-            if not self._watchers[watcher.key]:
-                del self._watchers[watcher.key]
+        if watcher.cancelled:
+            return
+        watcher.cancelled = True
+        watcher.wake()
+
+        self._watchers[watcher.key].remove(watcher)
+        if not self._watchers[watcher.key]:
+            del self._watchers[watcher.key]
 
 
 def _matches_past(watcher: Watcher, event: V2Event) -> bool:
@@ -135,7 +148,9 @@ def _matches_past(watcher: Watcher, event: V2Event) -> bool:
     key = event.node.key
     if event.action in ("delete", "expire") and event.node.dir and watcher.key.startswith(key):
         return True
-    return not event.refresh and (key == watcher.key or (watcher.recursive and key.startswith(f"{watcher.key}/")))
+    if event.refresh:
+        return False
+    return key == watcher.key or (watcher.recursive and key.startswith(f"{watcher.key}/"))
 
 
 def _event_record(event: V2Event) -> bytes:

@@ -9,7 +9,9 @@ from coord._wire.statuses import UNKNOWN, Refused, Status
 INITIAL_INDEX: Final = 3
 """The index of a fresh etcd cluster, which has already stored its own member and version."""
 
-NODE, EVENT = b"n", b"e"  # record prefixes in the backend
+# Record prefixes in the backend.
+NODE: Final = b"n"
+EVENT: Final = b"e"
 
 
 class Code(enum.Enum):
@@ -45,7 +47,9 @@ class V2Error(Refused):
 
     def __init__(self, code: Code, cause: str, index: int = 0) -> None:
         super().__init__(Status(UNKNOWN, cause))
-        self.code, self.cause, self.index = code, cause, index
+        self.code = code
+        self.cause = cause
+        self.index = index
 
 
 def parent_of(key: str) -> str:

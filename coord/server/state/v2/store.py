@@ -45,10 +45,10 @@ class V2Store:
         self.history = History(backend)
         self.counts: Counter[tuple[str, bool]] = Counter()
         self._backend = backend
-        self._directories: dict[str, dict[str, V2Node]] = {"": {}}
+        self._directories: dict[str, dict[str, V2Node]] = {"": {}}  # directory -> its children, by key
         self._expirations = SortedList()  # (expiration, key) pairs
-        self._preserved: dict[str, dict[str, V2Node]] | None = None
-        self._deleting = False
+        self._preserved: dict[str, dict[str, V2Node]] | None = None  # only during a read; see `_preserve`
+        self._deleting = False  # a deletion is between two steps, so no read may start
         self._actions: dict[str, Callable[[V2Command], V2Event]] = {
             "set": self._set,
             "create": self._create,
@@ -65,7 +65,10 @@ class V2Store:
 
     def adopt(self, loaded: V2Store) -> None:
         """Adopt the tree of a store that was loaded from the backend's current data, and cancel all watchers."""
-        self._directories, self._expirations, self._deleting = loaded._directories, loaded._expirations, False
+        self._directories = loaded._directories
+        self._expirations = loaded._expirations
+        self._deleting = False
+
         self.history.cancel_all()
         self.history = History(self._backend)
         self.history.load()
@@ -87,25 +90,37 @@ class V2Store:
         """
         while self._deleting:
             yield WAIT
-        self.counts["get", self._find(key) is not None] += 1
-        node, index = self._require(key), self.index
+
+        exists = self._find(key) is not None
+        self.counts["get", exists] += 1
+        node = self._require(key)
+        index = self.index
+
         self._preserved = {}
         try:
-            return node, (yield from self._list(node, recursive=recursive)), index
+            listing = yield from self._list(node, recursive=recursive)
+            return node, listing, index
         finally:
             self._preserved = None
 
     def has_expired(self, now: int) -> bool:
         """Return whether an ``expire`` command with this time would delete anything."""
-        return bool(self._expirations) and self._expirations[0][0] <= now
+        if not self._expirations:
+            return False
+        earliest: int
+        earliest, _ = self._expirations[0]
+        return earliest <= now
 
     def _list(self, node: V2Node, *, recursive: bool) -> Steps[Listing]:
+        """Return the contents of `node` if it is a directory, and with `recursive` those of all directories below."""
         listing: Listing = {}
         pending = [node.key] if node.dir else []
         while pending:
             key = pending.pop()
-            children, listing[key] = self._preserve(key), []
-            for name in (yield from sorted_steps(list(children))):
+            children = self._preserve(key)
+            listing[key] = []
+            names = yield from sorted_steps(list(children))
+            for name in names:
                 if not is_hidden(name, key):
                     listing[key].append(children[name])
                     if recursive and children[name].dir:
@@ -115,21 +130,28 @@ class V2Store:
 
     def _preserve(self, directory: str) -> dict[str, V2Node]:
         """Return a directory as it was when the current read began. Writers call this before they change it."""
-        if self._preserved is not None and directory not in self._preserved:
+        if self._preserved is None:  # no read is in progress
+            return self._directories[directory]
+
+        if directory not in self._preserved:
             self._preserved[directory] = self._directories[directory].copy()
-        return (self._preserved or self._directories)[directory]
+        return self._preserved[directory]
 
     def _find(self, key: str) -> V2Node | None:
-        return self._directories.get(parent_of(key), {}).get(key) if key else V2Node(dir=True)
+        if not key:
+            return V2Node(dir=True)  # the root
+        siblings = self._directories.get(parent_of(key), {})
+        return siblings.get(key)
 
     def _require(self, key: str) -> V2Node:
+        """Return a node. If it does not exist, the error names the outermost missing part of its path."""
         node = self._find(key)
         if node is None:
             raise self._error(Code.KEY_NOT_FOUND, min(self._missing_parents(key), default=key))
         return node
 
     def _missing_parents(self, key: str) -> list[str]:
-        """Return the missing ancestor directories of `key`, outermost first."""
+        """Return the missing ancestor directories of `key`, outermost first. Raise if one of them is a file."""
         missing = [parent for parent in parents_of(key) if parent not in self._directories]
         if missing and self._find(missing[-1]) is not None:
             raise self._error(Code.NOT_A_DIRECTORY, missing[-1])
@@ -149,6 +171,7 @@ class V2Store:
         if command.action == "expire":
             yield from self._expire(command)
             return None
+
         try:
             if not (command.key or command.in_order or command.action == "compareAndDelete"):
                 raise self._error(Code.ROOT_READ_ONLY, "/")
@@ -160,22 +183,35 @@ class V2Store:
             raise
 
     def _create(self, command: V2Command) -> V2Event:
-        key = f"{command.key}/{self.index + 1:020}" if command.in_order else command.key
+        key = command.key
+        if command.in_order:
+            key = f"{command.key}/{self.index + 1:020}"
         if self._find(key) is not None:
             raise self._error(Code.KEY_EXISTS, key)
-        return self._publish(command, self._add(command, key, command.value), None)
+
+        node = self._add(command, key, command.value)
+        return self._publish(command, node, previous=None)
 
     def _set(self, command: V2Command) -> V2Event:
-        previous = self._require(command.key) if command.refresh else self._find(command.key)
+        if command.refresh:
+            previous: V2Node | None = self._require(command.key)
+        else:
+            previous = self._find(command.key)
         if previous is not None and previous.dir:
             raise self._error(Code.NOT_A_FILE, command.key)
-        value = previous.value if previous is not None and command.refresh else command.value
-        return self._publish(command, self._add(command, command.key, value), previous)
+
+        value = command.value
+        if previous is not None and command.refresh:
+            value = previous.value
+        node = self._add(command, command.key, value)
+        return self._publish(command, node, previous)
 
     def _add(self, command: V2Command, key: str, value: str) -> V2Node:
+        """Store a new node, and create the missing directories above it."""
         index = self.index + 1
         for parent in self._missing_parents(key):
             self._save(V2Node(key=parent, dir=True, created_index=index, modified_index=index))
+
         node = V2Node(key=key, dir=command.dir, expiration=command.expiration)
         node.created_index = node.modified_index = index
         if not command.dir:
@@ -187,6 +223,7 @@ class V2Store:
         previous = self._require_matching(command)
         if previous.dir and command.value:
             raise self._error(Code.NOT_A_FILE, command.key)
+
         node = copy(previous)
         node.expiration = command.expiration
         if not node.dir:  # as in etcd, a directory keeps its index, and only the event has the new one
@@ -205,26 +242,35 @@ class V2Store:
         return (yield from self._delete_tree(command, node))
 
     def _expire(self, command: V2Command) -> Steps[None]:
+        """Delete the nodes that have expired by the command's time, but only a limited number."""
         limit = self.index + EXPIRATIONS_PER_ENTRY
         while self.index < limit and self.has_expired(command.time):
-            yield from self._delete_tree(command, self._require(self._expirations[0][1]))
+            _, key = self._expirations[0]
+            yield from self._delete_tree(command, self._require(key))
 
     def _require_matching(self, command: V2Command) -> V2Node:
         """Return a command's target node if it satisfies the command's conditions."""
         node = self._require(command.key)
         if node.dir and (command.prev_value or command.prev_index):
             raise self._error(Code.NOT_A_FILE, node.key)
+
+        # A condition that is empty or 0 is not set.
         conditions = ((command.prev_value, node.value), (command.prev_index, node.modified_index))
-        failed = [f"[{expected} != {found}]" for expected, found in conditions if expected and expected != found]
+        failed = [f"[{expected} != {actual}]" for expected, actual in conditions if expected and expected != actual]
         if failed:
             raise self._error(Code.COMPARE_FAILED, " ".join(failed))
         return node
 
     def _delete_tree(self, command: V2Command, top: V2Node) -> Steps[V2Event]:
-        deleted, self._deleting = [top.key], True
+        """Delete a node and everything below it, as one event."""
+        self._deleting = True
+
+        # The list grows during the loop, so every directory comes before its children.
+        deleted = [top.key]
         for key in deleted:
             deleted += self._directories.get(key, ())
             yield 1
+
         for key in reversed(deleted):
             self._unlink(key)
             if key in self._directories:
@@ -232,15 +278,19 @@ class V2Store:
                 del self._directories[key]
             self._backend.delete(Bucket.V2, _node_record(key))
             yield 2
+
         self._deleting = False
-        return self._publish(command, V2Node(key=top.key, dir=top.dir, created_index=top.created_index), top, deleted)
+        node = V2Node(key=top.key, dir=top.dir, created_index=top.created_index)
+        return self._publish(command, node, top, deleted)
 
     def _publish(
         self, command: V2Command, node: V2Node, previous: V2Node | None, deleted: Sequence[str] = ()
     ) -> V2Event:
+        """Record a command's event at the next index, which notifies the watchers, and return it."""
         event = V2Event(action=command.action, time=command.time, node=node, prev_node=previous)
         event.node.modified_index = self.index + 1
         event.refresh = command.refresh and previous is not None and not deleted
+
         self.history.add(event, deleted)
         self.counts[command.action, True] += 1
         return event
@@ -251,6 +301,7 @@ class V2Store:
         self._backend.put(Bucket.V2, _node_record(node.key), node.SerializeToString())
 
     def _link(self, node: V2Node) -> None:
+        """Add a node to the tree in memory."""
         self._directories.setdefault(parent_of(node.key), {})[node.key] = node
         if node.dir:
             self._directories.setdefault(node.key, {})
@@ -258,6 +309,7 @@ class V2Store:
             self._expirations.add((node.expiration, node.key))
 
     def _unlink(self, key: str) -> None:
+        """Remove a node from its directory in memory, if it is there."""
         self._preserve(parent_of(key))
         node = self._directories[parent_of(key)].pop(key, None)
         if node is not None and node.expiration:
@@ -266,7 +318,9 @@ class V2Store:
 
 def v2_cost(command: V2Command) -> int:
     """Estimate the bytes that a command adds to the database. Deletions and refreshes are free, as in v3."""
-    if command.action in ("delete", "compareAndDelete", "expire") or (command.refresh and command.action != "create"):
+    if command.action in ("delete", "compareAndDelete", "expire"):
+        return 0
+    if command.refresh and command.action != "create":
         return 0
     return 2 * (_RECORD_BYTES + command.ByteSize())  # the node and the event
 
