@@ -36,6 +36,7 @@ class DataDir:
         self.db = self.member / "db"
         self.incoming = self.member / "db.incoming"
         self._files = files
+
         make_directories(files, root)
         self._locks = [self._lock(root / LOCK_NAME)]
         for directory in (self.member, self.wal, self.db):
@@ -69,13 +70,14 @@ def make_directories(files: Files, directory: Path) -> None:
     Raises:
         OSError: If a directory cannot be created.
     """
-    missing = [one for one in (directory, *directory.parents) if not one.exists()]
-    for one in reversed(missing):
-        system.make_private_directory(one)
-        files.sync_directory(one.parent)
+    missing = [path for path in (directory, *directory.parents) if not path.exists()]
+    for path in reversed(missing):
+        system.make_private_directory(path)
+        files.sync_directory(path.parent)
 
 
 def _describe_owner(path: Path) -> str:
+    """Return the process ID in a lock file, phrased for an error message, or "" if it has none."""
     try:
         number = path.read_text().strip()
     except OSError:

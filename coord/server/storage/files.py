@@ -198,6 +198,8 @@ class RealFiles:
         descriptor = system.try_lock(path)
         if descriptor is None:
             return None
+
+        # The process ID is for the error message of a second server.
         os.ftruncate(descriptor, 0)
         system.write_at(descriptor, [b"%d\n" % os.getpid()], 0)
         return RealLock(descriptor)
@@ -223,6 +225,7 @@ def write_at(descriptor: int, buffers: Sequence[bytes], position: int) -> int:
 
 
 def _write_group(descriptor: int, group: list[bytes], position: int) -> int:
+    """Write a group of buffers that is small enough for one system call. Return their total size."""
     total = sum(map(len, group))
     done = system.write_at(descriptor, group, position)
     if done < total:

@@ -22,17 +22,23 @@ from coord.server.storage.overlay import Layer
 
 def needed_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
     """Return the oldest format that can represent the stored data."""
-    used = (number for bucket, number in BUCKET_FORMATS.items() if transaction.stat(databases[bucket])["entries"])
+    used = [number for bucket, number in BUCKET_FORMATS.items() if transaction.stat(databases[bucket])["entries"]]
     return max(used, default=1)
 
 
 def write_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> None:
     """Record the oldest format that covers the contents, so that downgrades work until a new feature is used."""
-    transaction.put(FORMAT_KEY, needed_format(transaction, databases).to_bytes(2, "big"), db=databases[Bucket.META])
+    version = needed_format(transaction, databases)
+    transaction.put(FORMAT_KEY, version.to_bytes(2, "big"), db=databases[Bucket.META])
 
 
 _NEARLY_FULL_BYTES = 4 << 20
-PLANNED, DONE, FULL, FAILED = "planned", "done", "full", "failed"
+
+# The states of a `FlushJob`.
+PLANNED = "planned"
+DONE = "done"
+FULL = "full"
+FAILED = "failed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +68,7 @@ class FlushJob:
     ) -> None:
         self.applied = applied
         self.state = PLANNED
-        self.sizes = Sizes(0, 0)
+        self.sizes = Sizes(allocated=0, in_use=0)
         self._environment = environment
         self._databases = databases
         self._database_files = database_files
@@ -76,7 +82,8 @@ class FlushJob:
             BackendFailed: On any other disk failure. The process must exit.
         """
         invariant(self.state in (PLANNED, FULL), "a flush must run only once", state=self.state)
-        self.state = FAILED
+
+        self.state = FAILED  # until it has succeeded, whatever is raised
         try:
             with self._environment.begin(write=True) as transaction:
                 self._write(transaction)
@@ -84,6 +91,7 @@ class FlushJob:
             self._database_files.after_commit(self._environment.copy)
         except (lmdb.Error, OSError) as error:
             raise self._failure(error) from error
+
         self.sizes = measure_sizes(self._environment, self._databases)
         self.state = DONE
 
@@ -97,17 +105,23 @@ class FlushJob:
                 # `deque(…, maxlen=0)` consumes the iterator in C. A Python loop would hold the GIL and slow the event
                 # loop down.
                 deque(map(partial(transaction.delete, db=database), layer.deleted), maxlen=0)
+
         _write_applied(transaction, self._databases[Bucket.META], self.applied)
         write_format(transaction, self._databases)
 
     def _failure(self, error: Exception) -> BackendFull | BackendFailed:
-        full = isinstance(error, lmdb.MapFullError) or any(
-            _is_error(error, each) for each in (errno.ENOSPC, errno.EDQUOT)
+        """Return the error to raise for a failed flush. If the disk is full, the job may run again."""
+        index, _ = self.applied
+        is_full = (
+            isinstance(error, lmdb.MapFullError)
+            or _is_error(error, errno.ENOSPC)
+            or _is_error(error, errno.EDQUOT)
+            or self._is_short_write(error)
         )
-        if full or self._is_short_write(error):
+        if is_full:
             self.state = FULL
-            return BackendFull(f"no space to flush up to {self.applied[0]}: {error}")
-        return BackendFailed(f"a flush up to {self.applied[0]} failed: {error}")
+            return BackendFull(f"no space to flush up to {index}: {error}")
+        return BackendFailed(f"a flush up to {index} failed: {error}")
 
     def _is_short_write(self, error: Exception) -> bool:
         """Return True if LMDB's I/O error was caused by a short write to a full disk.
@@ -128,16 +142,23 @@ def _write_applied(transaction: lmdb.Transaction[bytes], meta: Any, applied: tup
 
 def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]) -> Sizes:
     """Return the sizes as of the last commit."""
-    page = environment.stat()["psize"]
-    pages = 2  # the two meta pages
+    page_size = environment.stat()["psize"]
+
     with environment.begin() as transaction:
-        for database in (None, *databases.values()):
-            stats = transaction.stat(database) if database is not None else environment.stat()
-            pages += stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
-    allocated = environment.info()["last_pgno"] + 1
-    return Sizes(allocated * page, min(pages, allocated) * page)
+        # The environment's own statistics are those of the main database, which lists the others.
+        statistics = [environment.stat()]
+        statistics += [transaction.stat(database) for database in databases.values()]
+    used_pages = 2  # the two meta pages
+    for stats in statistics:
+        used_pages += stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
+
+    allocated_pages = environment.info()["last_pgno"] + 1
+    return Sizes(allocated=allocated_pages * page_size, in_use=min(used_pages, allocated_pages) * page_size)
 
 
 def _is_error(error: Exception, number: int) -> bool:
-    """LMDB's exceptions include only the error message, not the error number."""
-    return error.errno == number if isinstance(error, OSError) else os.strerror(number) in str(error)
+    """Return whether `error` stands for this error number."""
+    if isinstance(error, OSError):
+        return error.errno == number
+    # LMDB's exceptions include only the error message, not the error number.
+    return os.strerror(number) in str(error)

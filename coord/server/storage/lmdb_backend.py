@@ -35,7 +35,9 @@ def default_map_size(quota: int) -> int:
 
     The map is oversized on systems with sparse files. Elsewhere it starts small and grows with the data.
     """
-    return max(16 << 30, 8 * quota) if SPARSE_MAPS else 2 * _MAP_RESERVE
+    if SPARSE_MAPS:
+        return max(16 << 30, 8 * quota)
+    return 2 * _MAP_RESERVE
 
 
 class LmdbBackend:
@@ -61,18 +63,20 @@ class LmdbBackend:
         self._environment = environment
         self._database_files = database_files
         self._databases = databases
+
         self._overlays = {bucket: BucketOverlay() for bucket in Bucket}
         self._overlay_limit = overlay_limit or OVERLAY_LIMIT
-        self._unsealed: dict[Bucket, BucketOverlay] = {}
+        self._unsealed: dict[Bucket, BucketOverlay] = {}  # the overlays that have fresh changes
         self.pending_bytes = 0
-        self._sealed_bytes = 0
-        self._frozen_bytes = 0
+        self._sealed_bytes = 0  # the part of `pending_bytes` that the next flush can write
+        self._frozen_bytes = 0  # the part that the current flush is writing
+
         self._read_transaction = environment.begin()
         self.applied = self.durable_applied = read_applied(self._read_transaction, databases[Bucket.META])
         self._sizes = measure_sizes(environment, databases)
         self._job: FlushJob | None = None
-        self._readers: set[object] = set()
-        self._replaced_file: int | None = None
+        self._readers: set[object] = set()  # a token for each open `DatabaseReader`
+        self._replaced_file: int | None = None  # a descriptor, from `adopt_copy` until `finish_copy`
 
     @classmethod
     def open(cls, files: Files, directory: Path, *, map_size: int = 0, overlay_limit: int = 0) -> LmdbBackend:
@@ -84,13 +88,15 @@ class LmdbBackend:
         """
         database_files = files.database(directory)
         shutil.rmtree(database_files.directory / _COPY, ignore_errors=True)  # left over from a crash
+
         try:
             _create_lock_file(database_files.directory / "lock.mdb")
             environment = _open_environment(database_files, map_size or default_map_size(0))
         except (lmdb.Error, OSError) as error:
             raise BackendFailed(f"{directory} cannot be opened: {error}") from error
+
         try:
-            environment.reader_check()
+            environment.reader_check()  # frees the reader slots of processes that have died
             databases = _open_databases(environment)
             _check_format(environment, databases, directory)
             files.sync_directory(directory)  # LMDB does not sync the directory entry of its new file
@@ -101,12 +107,15 @@ class LmdbBackend:
             if isinstance(error, UnsupportedFormat):
                 raise
             raise BackendFailed(f"{directory} cannot be opened: {error}") from error
+
         return cls(environment, database_files, databases, overlay_limit or OVERLAY_LIMIT)
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
         """Return the value for `key`, or None if it does not exist."""
-        found, value = self._overlays[bucket].find(key)
-        return value if found else self._read_transaction.get(key, None, self._databases[bucket])
+        is_changed, value = self._overlays[bucket].find(key)
+        if is_changed:
+            return value
+        return self._read_transaction.get(key, None, self._databases[bucket])
 
     def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
         """Return the values for `keys`, in order.
@@ -114,29 +123,37 @@ class LmdbBackend:
         Raises:
             InvariantBroken: If a key is missing.
         """
-        overlay, database = self._overlays[bucket], self._databases[bucket]
+        overlay = self._overlays[bucket]
+        database = self._databases[bucket]
         if overlay.empty:
             return read_many(self._read_transaction, database, keys)
-        found = overlay.find_many(keys)
-        missing = [key for key, value in zip(keys, found, strict=True) if value is None]
-        stored = iter(read_many(self._read_transaction, database, missing) if missing else ())
-        return [next(stored) if value is None else value for value in found]
+
+        # Take what the overlay has, and fill the gaps from LMDB.
+        unflushed = overlay.find_many(keys)
+        missing = [key for key, value in zip(keys, unflushed, strict=True) if value is None]
+        stored: Iterator[bytes] = iter(())
+        if missing:
+            stored = iter(read_many(self._read_transaction, database, missing))
+        return [next(stored) if value is None else value for value in unflushed]
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
         """Set `key`. The change becomes durable once it has been sealed and flushed."""
-        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay = self._overlays[bucket]
+        self._unsealed[bucket] = overlay
         overlay.put(key, value)
         self.pending_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
 
     def put_many(self, bucket: Bucket, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Like `put`, for each key and the value at the same position."""
-        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay = self._overlays[bucket]
+        self._unsealed[bucket] = overlay
         overlay.put_many(keys, values)
         self.pending_bytes += sum(map(len, keys)) + sum(map(len, values)) + len(keys) * _LMDB_RECORD_OVERHEAD
 
     def delete(self, bucket: Bucket, key: bytes) -> None:
         """Delete `key`, whether or not it exists."""
-        overlay = self._unsealed[bucket] = self._overlays[bucket]
+        overlay = self._overlays[bucket]
+        self._unsealed[bucket] = overlay
         overlay.delete(key)
         self.pending_bytes += len(key) + _LMDB_RECORD_OVERHEAD
 
@@ -144,13 +161,17 @@ class LmdbBackend:
         """Yield pairs with start <= key < end in key order. Flushes may run during the scan, but writes may not."""
         stored = read_chunks(lambda: self._read_transaction, self._databases[bucket], start, end)
         overlay = self._overlays[bucket]
-        return chain.from_iterable(stored) if overlay.empty else overlay.merged_with(stored, start, end)
+        if overlay.empty:
+            return chain.from_iterable(stored)
+        return overlay.merged_with(stored, start, end)
 
     def seal(self, index: int, term: int) -> None:
         """Mark all effects up to the log position (index, term) as written and eligible for flushing."""
         invariant((index, term) >= self.applied, "the sealed position regressed", index=index, before=self.applied)
+
         while self._unsealed:
-            self._unsealed.popitem()[1].seal()
+            _, overlay = self._unsealed.popitem()
+            overlay.seal()
         self._sealed_bytes = self.pending_bytes - self._frozen_bytes
         self.applied = (index, term)
 
@@ -185,21 +206,27 @@ class LmdbBackend:
                 return None
             self._grow_map()
             return self._job
+
         if self.applied == self.durable_applied and not self._sealed_bytes:
             return None
+
         layers = {bucket: overlay.freeze() for bucket, overlay in self._overlays.items() if overlay.sealed.has_changes}
-        self._frozen_bytes, self._sealed_bytes = self._sealed_bytes, 0
+        self._frozen_bytes = self._sealed_bytes
+        self._sealed_bytes = 0
+
         self._grow_map()
-        self._job = FlushJob(self._environment, self._databases, self._database_files, layers, self.applied)
+        self._job = FlushJob(self._environment, self._databases, self._database_files, layers, applied=self.applied)
         return self._job
 
     def finish_flush(self, job: FlushJob) -> None:
         """Renew the read transaction after `job` has run, then drop the flushed changes from the overlay."""
         invariant(job is self._job, "flushes must finish in order")
         invariant(job.state == DONE, "a flush was finished before it succeeded", state=job.state)
+
         self._renew_transaction()
         for overlay in self._overlays.values():
             overlay.drop_frozen()
+
         self.pending_bytes -= self._frozen_bytes
         self._frozen_bytes = 0
         self.durable_applied = job.applied
@@ -252,12 +279,14 @@ class LmdbBackend:
         directory = self._database_files.directory
         if self._readers or self._job is not None:
             return False
+
         map_size = self._environment.info()["map_size"]
         self._read_transaction.abort()
         self._environment.close()
         if REPLACES_OPEN_FILES:  # otherwise the rename would free the file's blocks, on the event loop
             self._replaced_file = open_private(directory / DATABASE_FILE)
         RealFiles().replace_database(directory / _COPY, directory)
+
         self._environment = _open_environment(self._database_files, map_size)
         self._databases = _open_databases(self._environment)
         self._read_transaction = self._environment.begin()
@@ -285,13 +314,16 @@ class LmdbBackend:
         self.close()
         if source is not None:
             files.replace_database(source, directory)
+
         # The whole state machine holds references to this object, so it adopts the new backend's fields.
-        vars(self).update(vars(self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)))
+        reopened = self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)
+        vars(self).update(vars(reopened))
 
     def close(self) -> None:
         """Close the files. Unflushed changes can be recovered from the log."""
         invariant(self._job is None or self._job.state in (FULL, FAILED, DONE), "closed while a flush is running")
         invariant(not self._readers, "closed while snapshot readers are open", open=len(self._readers))
+
         self._read_transaction.abort()
         self._environment.close()
         self._database_files.close()
@@ -301,13 +333,17 @@ class LmdbBackend:
         self._read_transaction = self._environment.begin()
 
     def _grow_map(self) -> None:
-        """Grow the memory map if the next flush might not fit. No transaction may be open."""
+        """Grow the memory map if the next flush might not fit.
+
+        LMDB allows this only while no transaction is open, so it is skipped while there is a `DatabaseReader`.
+        """
         map_size = self._environment.info()["map_size"]
         # A compaction may remove one small record from every page, in which case all pages are rewritten before any are
         # freed.
         need = self._sizes.allocated + self._sizes.in_use + _FLUSH_PAGES * self._frozen_bytes + _MAP_RESERVE
         if need <= map_size or self._readers:
             return
+
         self._read_transaction.abort()
         self._environment.set_mapsize(max(2 * map_size, need))
         self._read_transaction = self._environment.begin()
@@ -328,9 +364,13 @@ def _copy_records(reader: DatabaseReader, directory: Path, map_size: int) -> Non
 
 
 def _create_lock_file(path: Path) -> None:
-    """LMDB would create a sparse file and map it. On a full disk, the first access would then raise SIGBUS."""
+    """Create LMDB's lock file with all its blocks allocated, unless it exists.
+
+    LMDB would create a sparse file and map it. On a full disk, the first access would then raise SIGBUS.
+    """
     if path.exists():
         return
+
     make_private_directory(path.parent)
     try:
         with open(open_private(path, os.O_CREAT | os.O_EXCL), "wb") as file:
@@ -359,11 +399,14 @@ def _open_databases(environment: lmdb.Environment) -> dict[Bucket, Any]:
 
 
 def _check_format(environment: lmdb.Environment, databases: Mapping[Bucket, Any], directory: Path) -> None:
+    """Raise `UnsupportedFormat` unless this version can read the database."""
     with environment.begin() as transaction:
         version = read_format(transaction, databases)
-    if not 1 <= version <= FORMAT:
-        age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
-        raise UnsupportedFormat(f"{directory}: backend format {version} was written by {age} (this one reads {FORMAT})")
+    if 1 <= version <= FORMAT:
+        return
+
+    writer = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
+    raise UnsupportedFormat(f"{directory}: backend format {version} was written by {writer} (this one reads {FORMAT})")
 
 
 _LMDB_RECORD_OVERHEAD = 48

@@ -12,7 +12,7 @@ _MEMORY_RECORD_OVERHEAD = 32  # B+ tree overhead per pair
 
 
 class MemoryBackend:
-    """Implements `Backend` in memory.
+    """Implements `StorageBackend` in memory.
 
     Attributes:
         applied: The last sealed (index, term).
@@ -47,16 +47,15 @@ class MemoryBackend:
         old = records.get(key)
         if old is None:
             self.size += len(key) + _MEMORY_RECORD_OVERHEAD
+            # The store writes records in ascending order, so the list usually stays sorted while a watcher catches up.
             ordered = self._sorted[bucket]
-            if ordered is not None:
-                # The store writes records in ascending order, so the list usually stays sorted while a watcher catches
-                # up.
-                if not ordered or ordered[-1] < key:
-                    ordered.append(key)
-                else:
-                    self._sorted[bucket] = None
+            if ordered is not None and (not ordered or ordered[-1] < key):
+                ordered.append(key)
+            else:
+                self._sorted[bucket] = None
         else:
             self.size -= len(old)
+
         self.size += len(value)
         records[key] = value
 
@@ -77,15 +76,19 @@ class MemoryBackend:
         records = self._maps[bucket]
         ordered = self._sorted[bucket]
         if ordered is None:
-            ordered = self._sorted[bucket] = sorted(records)
+            ordered = sorted(records)
+            self._sorted[bucket] = ordered
+
+        first = bisect_left(ordered, start)
         stop = len(ordered) if end is None else bisect_left(ordered, end)
-        for at in range(bisect_left(ordered, start), stop):
-            key = ordered[at]
+        for position in range(first, stop):
+            key = ordered[position]
             yield key, records[key]
 
     def seal(self, index: int, term: int) -> None:
         """Mark all effects up to the log position (index, term) as written."""
-        invariant(index >= self.applied[0], "the sealed position regressed", index=index, applied=self.applied)
+        applied_index, _ = self.applied
+        invariant(index >= applied_index, "the sealed position regressed", index=index, applied=self.applied)
         self.applied = (index, term)
 
     @property

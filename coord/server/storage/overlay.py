@@ -31,6 +31,7 @@ class Layer:
             self.deleted.difference_update(newer.values)
         self.values.update(newer.values)
         self.keys += newer.keys
+
         if newer.deleted:
             for key in newer.deleted:
                 self.values.pop(key, None)
@@ -39,18 +40,23 @@ class Layer:
     def keys_between(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Yield the written keys with start <= key < end in order, including duplicates and since-deleted keys."""
         order = self._sort()
-        low = bisect_left(order, start) if start else 0
+        low = bisect_left(order, start)
         high = len(order) if end is None else bisect_left(order, end)
         return map(order.__getitem__, range(low, high))
 
     def _sort(self) -> list[bytes]:
-        order, done = self.keys, self._sorted_length
-        if done < len(order):
-            added = order[done:]
-            # The store writes records in ascending order, so the sorted prefix usually stays unchanged.
-            if (done and added[0] < order[done - 1]) or added != sorted(added):
-                order.sort()
-            self._sorted_length = len(order)
+        """Sort `keys` if any were added since the last call, and return them."""
+        order = self.keys
+        done = self._sorted_length
+        if done >= len(order):
+            return order
+
+        # The store writes records in ascending order, so the sorted prefix usually stays unchanged.
+        added = order[done:]
+        overlaps_prefix = done > 0 and added[0] < order[done - 1]
+        if overlaps_prefix or added != sorted(added):
+            order.sort()
+        self._sorted_length = len(order)
         return order
 
 
@@ -112,15 +118,16 @@ class BucketOverlay:
         Raises:
             InvariantBroken: If a key is deleted.
         """
-        found: list[bytes | None] = [None] * len(keys)
+        # Each layer, from the newest, fills in the values that are still missing.
+        values: list[bytes | None] = [None] * len(keys)
         for layer in (self.fresh, self.sealed, self.frozen):
             if layer.deleted:
-                lost = [key for key, value in zip(keys, found, strict=True) if value is None and key in layer.deleted]
+                lost = [key for key, value in zip(keys, values, strict=True) if value is None and key in layer.deleted]
                 invariant(not lost, "a requested key is deleted", keys=lost)
             if layer.values:
                 get = layer.values.get
-                found = [get(key) if value is None else value for key, value in zip(keys, found, strict=True)]
-        return found
+                values = [get(key) if value is None else value for key, value in zip(keys, values, strict=True)]
+        return values
 
     def seal(self) -> None:
         """Move the fresh changes to the sealed layer."""
@@ -133,7 +140,8 @@ class BucketOverlay:
     def freeze(self) -> Layer:
         """Move the sealed changes to the frozen layer and return it. The flush must not modify it."""
         invariant(not self.frozen.has_changes, "a flush is already in progress")
-        self.frozen, self.sealed = self.sealed, Layer()
+        self.frozen = self.sealed
+        self.sealed = Layer()
         return self.frozen
 
     def drop_frozen(self) -> None:
@@ -155,12 +163,16 @@ class BucketOverlay:
 
 def _written_pairs(layers: list[Layer], start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield each key written in `layers` (newest first) once, in order, with None if a newer layer deleted it."""
-    parts = [layer.keys_between(start, end) for layer in layers if layer.keys]
-    before = None
-    for key in parts[0] if len(parts) == 1 else merge_sorted(*parts):
-        if key == before:
+    runs = [layer.keys_between(start, end) for layer in layers if layer.keys]
+    ordered = runs[0] if len(runs) == 1 else merge_sorted(*runs)
+
+    previous = None
+    for key in ordered:
+        if key == previous:
             continue
-        before = key
+        previous = key
+
+        # The newest layer that has a change for the key decides.
         for layer in layers:
             value = layer.values.get(key)
             if value is not None or key in layer.deleted:
@@ -171,20 +183,29 @@ def _written_pairs(layers: list[Layer], start: bytes, end: bytes | None) -> Iter
 def _merge_pairs(
     stored: Iterator[list[Pair]], written: Iterator[tuple[bytes, bytes | None]], deleted: list[set[bytes]]
 ) -> Iterator[Pair]:
+    """Yield the pairs of `stored` and `written` in key order. A written key replaces a stored one.
+
+    Written keys without a value are skipped, and so are stored keys in any of the `deleted` sets.
+    """
     nothing: tuple[None, None] = (None, None)
-    key, value = next(written, nothing)
+    key, value = next(written, nothing)  # always the first written pair that has not been handled
     for chunk in stored:
-        if not deleted and (key is None or key > chunk[-1][0]):
+        last_stored_key, _ = chunk[-1]
+        if not deleted and (key is None or key > last_stored_key):
             yield from chunk  # no written key falls into this chunk
             continue
-        for pair in chunk:
-            while key is not None and key < pair[0]:
+
+        for stored_key, stored_value in chunk:
+            while key is not None and key < stored_key:
                 if value is not None:
                     yield key, value
                 key, value = next(written, nothing)
-            if key == pair[0] or any(pair[0] in keys for keys in deleted):
+
+            if key == stored_key or any(stored_key in keys for keys in deleted):
                 continue  # the overlay has a newer value, or the key is deleted
-            yield pair
+            yield stored_key, stored_value
+
+    # The remaining written keys come after all stored ones.
     while key is not None:
         if value is not None:
             yield key, value

@@ -16,7 +16,10 @@ from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY
 
 def read_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
     """Return the format version recorded in the database."""
-    return int.from_bytes(transaction.get(FORMAT_KEY, db=databases[Bucket.META]) or b"\1", "big")
+    stored = transaction.get(FORMAT_KEY, db=databases[Bucket.META])
+    if not stored:
+        return 1
+    return int.from_bytes(stored, "big")
 
 
 CHUNK = 2048
@@ -34,24 +37,30 @@ def read_chunks(
     be renewed between chunks.
     """
     while chunk := _read_chunk(transaction(), database, start):
-        last = chunk[-1][0]
-        if end is not None and last >= end:
+        last_key, _ = chunk[-1]
+        if end is not None and last_key >= end:
             del chunk[bisect_left(chunk, end, key=_KEY) :]
             if chunk:
                 yield chunk
             return
-        start = last + b"\0"
+
+        start = last_key + b"\0"
         yield chunk
 
 
 def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: bytes) -> list[Pair]:
+    """Return the pairs from `start` on, up to the limits for a chunk."""
     with transaction.cursor(database) as cursor:
-        found = cursor.set_range(start) if start else cursor.first()
+        has_pairs = cursor.set_range(start) if start else cursor.first()
+        if not has_pairs:
+            return []
+
         chunk: list[Pair] = []
         size = 0
-        for pair in islice(cursor.iternext(), CHUNK if found else 0):
+        for pair in islice(cursor.iternext(), CHUNK):
+            _, value = pair
             chunk.append(pair)
-            size += len(pair[1])
+            size += len(value)
             if size >= CHUNK_BYTES:
                 break
         return chunk
@@ -64,9 +73,9 @@ def read_many(transaction: lmdb.Transaction[bytes], database: Any, keys: Sequenc
         InvariantBroken: If a key is missing.
     """
     with transaction.cursor(database) as cursor:
-        found = cursor.getmulti(keys)
-    invariant(len(found) == len(keys), "a requested key is missing", asked=len(keys), found=len(found))
-    return [value for _, value in found]
+        pairs = cursor.getmulti(keys)
+    invariant(len(pairs) == len(keys), "a requested key is missing", asked=len(keys), found=len(pairs))
+    return [value for _, value in pairs]
 
 
 def read_applied(transaction: lmdb.Transaction[bytes], meta: Any) -> tuple[int, int]:

@@ -31,7 +31,7 @@ PADDING = b"\xa5" * 8
 
 _HEADER = struct.Struct("<4sIQIIII")
 HEADER_SIZE = _HEADER.size
-_CHECKED_SIZE = HEADER_SIZE - 4
+_CHECKED_SIZE = HEADER_SIZE - 4  # the header without its check
 LENGTH_MAX = 1 << 31
 
 _RECORD = struct.Struct("<BBHI")
@@ -67,7 +67,14 @@ class Metadata:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A verified frame header."""
+    """A verified frame header.
+
+    Attributes:
+        offset: The position of the header in its segment.
+        length: The length of the body, including its padding.
+        previous: The CRC of the previous frame.
+        crc: The CRC of the body, seeded with `previous`.
+    """
 
     offset: int
     length: int
@@ -76,10 +83,12 @@ class Frame:
 
     @property
     def body(self) -> int:
+        """The position at which the body starts."""
         return self.offset + HEADER_SIZE
 
     @property
     def end(self) -> int:
+        """The position of the next frame."""
         return self.offset + HEADER_SIZE + self.length
 
 
@@ -106,43 +115,54 @@ def build_frame(
     length = sum(map(len, records))
     body = b"".join([*records, PADDING[: _padding(length)]])
     invariant(len(body) < LENGTH_MAX, "a frame is too long for its header", length=len(body))
+
     crc = zlib.crc32(body, previous)
+    # The header ends with a check of its other fields, which replaces the 0.
     header = _HEADER.pack(VERSIONED_MAGIC, len(body), offset, segment, previous, crc, 0)[:_CHECKED_SIZE]
-    return [header + zlib.crc32(header, salt).to_bytes(4, "little"), body], crc
+    check = zlib.crc32(header, salt).to_bytes(4, "little")
+    return [header + check, body], crc
 
 
 def parse_header(data: bytes, position: int, segment: int, salt: int) -> Frame | None:
     """Return the frame header at `position`, or None if there is no valid header for this log."""
     if position + HEADER_SIZE > len(data):
         return None
+
     magic, length, offset, number, previous, crc, check = _HEADER.unpack_from(data, position)
     if magic != VERSIONED_MAGIC or offset != position or number != segment:
         return None
     if check != zlib.crc32(data[position : position + _CHECKED_SIZE], salt):
         return None
-    return Frame(position, length, previous, crc)
+    return Frame(offset=position, length=length, previous=previous, crc=crc)
 
 
 def count_matching_fields(data: bytes, position: int, segment: int, previous: int) -> int:
     """Return how many of the four predictable header fields at `position` have the expected value."""
     if position + HEADER_SIZE > len(data):
         return 0
+
     magic, _, offset, number, before, _, _ = _HEADER.unpack_from(data, position)
     return sum((magic == VERSIONED_MAGIC, offset == position, number == segment, before == previous))
 
 
 def is_body_intact(data: bytes, frame: Frame) -> bool:
     """Return True if the body is complete and its CRC chains from the previous frame's."""
-    return frame.end <= len(data) and zlib.crc32(memoryview(data)[frame.body : frame.end], frame.previous) == frame.crc
+    if frame.end > len(data):
+        return False
+    body = memoryview(data)[frame.body : frame.end]
+    return zlib.crc32(body, frame.previous) == frame.crc
 
 
 def read_first_frame(data: bytes, segment: int) -> tuple[Frame, Metadata] | None:
     """Return the first frame of a segment. This frame contains the salt, so its own check is unsalted."""
-    frame = parse_header(data, 0, segment, 0)
+    frame = parse_header(data, position=0, segment=segment, salt=0)
     if frame is None or not is_body_intact(data, frame):
         return None
+
     record = next(read_records(data, frame), None)
-    return (frame, record) if isinstance(record, Metadata) else None
+    if not isinstance(record, Metadata):
+        return None
+    return frame, record
 
 
 def encode_metadata(metadata: Metadata) -> bytes:
@@ -155,23 +175,22 @@ def encode_metadata(metadata: Metadata) -> bytes:
 
 def encode_hard_state(state: HardState) -> bytes:
     """Encode `state` as a record."""
-    return _HARD_STATE.pack(
-        KIND_HARD_STATE, 0, 0, _HARD_STATE.size - _RECORD.size, state.term, state.vote, state.commit
-    )
+    payload = _HARD_STATE.size - _RECORD.size
+    return _HARD_STATE.pack(KIND_HARD_STATE, 0, 0, payload, state.term, state.vote, state.commit)
 
 
 def encode_mark(mark: SnapshotMetadata) -> bytes:
     """Encode `mark` as a record."""
     conf = mark.conf
-    rest = struct.pack(f"<{len(conf.voters) + len(conf.learners)}Q", *conf.voters, *conf.learners)
-    payload = _MARK.size - _RECORD.size + len(rest)
-    return _MARK.pack(KIND_MARK, 0, 0, payload, mark.index, mark.term, len(conf.voters), len(conf.learners)) + rest
+    ids = struct.pack(f"<{len(conf.voters) + len(conf.learners)}Q", *conf.voters, *conf.learners)
+    payload = _MARK.size - _RECORD.size + len(ids)
+    return _MARK.pack(KIND_MARK, 0, 0, payload, mark.index, mark.term, len(conf.voters), len(conf.learners)) + ids
 
 
 def _decode_mark(data: bytes, head: int) -> SnapshotMetadata:
     _, _, _, _, index, term, voters, learners = _MARK.unpack_from(data, head)
     ids = struct.unpack_from(f"<{voters + learners}Q", data, head + _MARK.size)
-    return SnapshotMetadata(index, term, ConfState(ids[:voters], ids[voters:]))
+    return SnapshotMetadata(index=index, term=term, conf=ConfState(voters=ids[:voters], learners=ids[voters:]))
 
 
 def encode_entries(entries: Sequence[Entry], into: list[bytes]) -> None:
@@ -194,26 +213,32 @@ def read_records(data: bytes, frame: Frame) -> Iterator[Record]:
     while data[position] != PADDING[0]:  # every body ends in padding, and no record type has this value
         if position + _RECORD.size > frame.end:
             raise InvalidRecord("a record header extends beyond the end of its frame")
+
         kind, detail, _, length = _RECORD.unpack_from(data, position)
-        start, position = position + _RECORD.size, position + _RECORD.size + length
-        if position >= frame.end:
+        start = position + _RECORD.size
+        end = start + length
+        if end >= frame.end:
             raise InvalidRecord(f"a record of {length} bytes extends beyond the end of its frame")
-        yield _decode_record(data, kind, detail, start, position)
+
+        yield _decode_record(data, kind=kind, detail=detail, start=start, end=end)
+        position = end
 
 
-def _decode_record(data: bytes, kind: int, detail: int, start: int, end: int) -> Record:
+def _decode_record(data: bytes, *, kind: int, detail: int, start: int, end: int) -> Record:
+    """Decode the record whose payload is ``data[start:end]``. The formats include the record header before it."""
     head = start - _RECORD.size
     try:
         if kind == KIND_ENTRY:
             _, _, _, _, term, index = _ENTRY.unpack_from(data, head)
             return Entry(term, index, detail, data[start + _ENTRY_FIXED : end])
         if kind == KIND_HARD_STATE:
-            return HardState(*_HARD_STATE.unpack_from(data, head)[4:])
+            _, _, _, _, term, vote, commit = _HARD_STATE.unpack_from(data, head)
+            return HardState(term=term, vote=vote, commit=commit)
         if kind == KIND_MARK:
             return _decode_mark(data, head)
         if kind == KIND_METADATA:
             _, _, _, _, version, _, salt, cluster, member = _METADATA.unpack_from(data, head)
-            return Metadata(cluster, member, version, salt)
+            return Metadata(cluster_id=cluster, member_id=member, format=version, salt=salt)
     except struct.error as error:
         raise InvalidRecord(f"a record of kind {kind} is too short: {error}") from error
     raise InvalidRecord(f"unknown record kind {kind}")

@@ -3,9 +3,9 @@
 The log is divided into segments, segments into frames, and frames into records. Each write creates and syncs one frame,
 so after a crash a write is either complete or absent.
 
-`Wal.encode` runs on the server's event loop. All other methods run on a single worker thread, one call at a time. When
-`write` returns, the data is on disk. Once a write has failed, every later call raises the same error, because the state
-of the disk is unknown.
+`Wal.encode` and the properties are used on the server's event loop. All other methods run on a single worker thread,
+one call at a time. When `write` returns, the data is on disk. Once a write has failed, every later call raises the same
+error, because the state of the disk is unknown.
 
 Besides entries, the log contains snapshot marks (`SnapshotMetadata`). A mark records that the backend has persisted all
 effects up to an index, so recovery starts after the latest mark and older segments can be removed.
@@ -98,13 +98,17 @@ class Wal:
             WalFailed: If the disk failed.
         """
         invariant(not cls.exists(files, directory), "the log already exists", directory=str(directory))
+
         salted = dataclasses.replace(metadata, salt=int.from_bytes(os.urandom(4), "little"))
-        wal = cls(files, directory, salted, SegmentAllocator(files, directory, segment_size, reserve_size))
+        allocator = SegmentAllocator(files, directory, segment_size, reserve_size)
+        wal = cls(files, directory, salted, allocator)
         if mark is not None:
-            wal._mark, wal._last_index = mark, mark.index
+            wal._mark = mark
+            wal._last_index = mark.index
+
         try:
             wal._allocator.remove_leftovers()
-            wal._start_segment(0, wal._last_index + 1)
+            wal._start_segment(need=0, first_index=wal._last_index + 1)
             wal._allocator.refill()
         except OSError as error:
             raise wal._fail("creating the log", error) from error
@@ -132,9 +136,14 @@ class Wal:
         segments = list_segments(files, directory)
         recovered, tail = LogReader(files).read(segments)
         check(recovered)
-        wal = cls(files, directory, recovered.metadata, SegmentAllocator(files, directory, segment_size, reserve_size))
+
+        allocator = SegmentAllocator(files, directory, segment_size, reserve_size)
+        wal = cls(files, directory, recovered.metadata, allocator)
         wal._segments = segments
-        wal._hard_state, wal._mark, wal._last_index = recovered.hard_state, recovered.mark, recovered.last_index
+        wal._hard_state = recovered.hard_state
+        wal._mark = recovered.mark
+        wal._last_index = recovered.last_index
+
         try:
             wal._resume(tail)
             wal._allocator.remove_leftovers()
@@ -154,7 +163,9 @@ class Wal:
     @property
     def remaining_bytes(self) -> int:
         """Bytes remaining in the current segment."""
-        return 0 if self._file is None else self._capacity - self._file.position
+        if self._file is None:
+            return 0
+        return self._capacity - self._file.position
 
     @property
     def max_batch_bytes(self) -> int:
@@ -174,16 +185,21 @@ class Wal:
     ) -> WriteBatch:
         """Encode the records for one write. If `mark` is given, it precedes the entries."""
         records: list[bytes] = []
-        first = last = 0
         if mark is not None:
             records.append(encode_mark(mark))
+
+        first_index = 0
+        last_index = 0
         if entries:
-            first, last = entries[0].index, entries[-1].index
-            invariant(last - first == len(entries) - 1, "entries must be contiguous", first=first, last=last)
+            first_index = entries[0].index
+            last_index = entries[-1].index
+            is_contiguous = last_index - first_index == len(entries) - 1
+            invariant(is_contiguous, "entries must be contiguous", first=first_index, last=last_index)
             encode_entries(entries, records)
+
         if hard_state is not None:
             records.append(encode_hard_state(hard_state))
-        return WriteBatch(records, hard_state, mark, first, last)
+        return WriteBatch(records, hard_state, mark, first_index, last_index)  # keywords would slow down every write
 
     def write(self, batch: WriteBatch) -> None:
         """Persist `batch`. Its entries replace all existing entries from its first index onwards.
@@ -192,9 +208,12 @@ class Wal:
             WalFailed: If the disk failed. The batch may or may not be durable, and the process must exit.
         """
         self._check_usable()
-        mark, last = self._check_order(batch)
+        mark, last_index = self._check_order(batch)
         self._append(batch.records, batch.first_index)
-        self._mark, self._last_index = mark, last
+
+        # Only now, because a segment started by `_append` must open with the state from before this batch.
+        self._mark = mark
+        self._last_index = last_index
         if batch.hard_state is not None:
             self._hard_state = batch.hard_state
 
@@ -204,7 +223,7 @@ class Wal:
         Raises:
             WalFailed: As in `write`.
         """
-        self.write(self.encode(None, (), mark=mark))
+        self.write(self.encode(hard_state=None, entries=(), mark=mark))
 
     def purge(self, up_to_index: int) -> int:
         """Remove the segments that contain nothing after `up_to_index` or the latest mark. Return the count.
@@ -213,9 +232,11 @@ class Wal:
             WalFailed: If the disk failed.
         """
         self._check_usable()
+
         bound = min(up_to_index, self._mark.index)
         removed = 0
         try:
+            # The oldest segment ends where the next one begins.
             while len(self._segments) > 1 and self._segments[1].first_index <= bound + 1:
                 self._files.unlink(self._segments[0].path)
                 # Remove them one at a time, oldest first, so that a crash cannot leave a gap between segments.
@@ -247,9 +268,10 @@ class Wal:
 
     def _check_order(self, batch: WriteBatch) -> tuple[SnapshotMetadata, int]:
         """Return the mark and last index after `batch`, which must be contiguous with the log."""
-        mark, last = batch.mark or self._mark, self._last_index
+        mark = batch.mark or self._mark
         invariant(mark.index >= self._mark.index, "the mark regressed", mark=mark.index, before=self._mark.index)
-        last = max(last, mark.index)
+
+        last = max(self._last_index, mark.index)
         if batch.first_index:
             invariant(batch.first_index <= last + 1, "entries leave a gap", first=batch.first_index, last=last)
             invariant(batch.first_index > mark.index, "entries below the mark", first=batch.first_index)
@@ -257,15 +279,19 @@ class Wal:
         return mark, last
 
     def _append(self, records: list[bytes], first_index: int) -> None:
+        """Write the records as one frame, in a new segment if necessary, and sync it."""
         need = frame_size(sum(map(len, records)))
         try:
             file = self._current_file()
             if file.position + need > self._capacity:
                 file = self._start_segment(need, first_index or self._last_index + 1)
+
             sequence = self._segments[-1].sequence
-            buffers, last_crc = build_frame(records, file.position, sequence, self._last_crc, self.metadata.salt)
+            buffers, last_crc = build_frame(
+                records, offset=file.position, segment=sequence, previous=self._last_crc, salt=self.metadata.salt
+            )
             file.write(buffers)
-            file.sync()
+            file.sync()  # this is where a write becomes durable
         except OSError as error:
             raise self._fail("writing the log", error) from error
         self._last_crc = last_crc
@@ -279,19 +305,26 @@ class Wal:
         sequence = self._segments[-1].sequence + 1 if self._segments else 0
         opening = [encode_metadata(self.metadata), encode_hard_state(self._hard_state), encode_mark(self._mark)]
         prepared = self._allocator.allocate(need + frame_size(sum(map(len, opening))))
-        buffers, last_crc = build_frame(opening, 0, sequence, self._last_crc, 0)
+
+        buffers, last_crc = build_frame(opening, offset=0, segment=sequence, previous=self._last_crc, salt=0)
         prepared.file.write(buffers)
         prepared.file.sync()
+
         path = segment_path(self._directory, sequence, first_index)
         self._files.rename(prepared.path, path)
         self._files.sync_directory(self._directory)
+
         if self._file is not None:
             self._file.close()
-        self._file, self._capacity, self._last_crc = prepared.file, prepared.size, last_crc
-        self._segments.append(Segment(sequence, first_index, path))
+        # No call between the next two lines: `remaining_bytes` reads both attributes on the event loop.
+        self._file = prepared.file
+        self._capacity = prepared.size
+        self._last_crc = last_crc
+        self._segments.append(Segment(sequence=sequence, first_index=first_index, path=path))
         return prepared.file
 
     def _resume(self, tail: Tail) -> None:
+        """Erase a torn write, and open the last segment for writing after its last intact frame."""
         path = self._segments[-1].path
         if tail.torn:
             # Overwrite with zeros instead of truncating, because a full disk could not reallocate the blocks.
@@ -299,8 +332,10 @@ class Wal:
             torn.write([bytes(tail.torn)])
             torn.sync()
             torn.close()
+
         self._file = self._files.open(path, tail.position)
-        self._capacity, self._last_crc = tail.size, tail.last_crc
+        self._capacity = tail.size
+        self._last_crc = tail.last_crc
 
     def _current_file(self) -> OpenFile:
         if self._file is None:
@@ -312,5 +347,6 @@ class Wal:
             raise WalFailed(self._failure)
 
     def _fail(self, doing: str, error: OSError) -> WalFailed:
+        """Make every later call fail, and return the error to raise."""
         self._failure = f"{doing} in {self._directory} failed: {error}. Pending writes are not acknowledged."
         return WalFailed(self._failure)

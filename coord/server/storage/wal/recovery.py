@@ -68,8 +68,12 @@ class LogReader:
 
     def __init__(self, files: Files) -> None:
         self._files = files
+
+        # The place being read, for error messages.
         self._path = Path()
         self._offset = 0
+
+        # What has been read so far.
         self._metadata: Metadata | None = None
         self._hard_state = HardState()
         self._mark = SnapshotMetadata(0, 0)
@@ -84,13 +88,15 @@ class LogReader:
             UnsupportedFormat: If the log was written by an incompatible version.
         """
         for number, segment in enumerate(segments):
-            self._path, self._offset = segment.path, 0
+            self._path = segment.path
+            self._offset = 0
             if number and segment.sequence != segments[number - 1].sequence + 1:
                 raise self._corrupted(f"segment {segment.sequence - 1:016x} before this file is missing")
             self._read_segment(segment, first=number == 0, last=number == len(segments) - 1)
         return self._result(), self._tail
 
-    def _read_segment(self, segment: Segment, first: bool, last: bool) -> None:
+    def _read_segment(self, segment: Segment, *, first: bool, last: bool) -> None:
+        """Check that a segment continues this log, and apply its intact frames."""
         data = self._files.read(segment.path)
         opening, metadata = self._read_opening(data, segment)
         if self._metadata is not None and metadata != self._metadata:
@@ -98,20 +104,26 @@ class LogReader:
         self._metadata = metadata
         if not first and opening.previous != self._tail.last_crc:
             raise self._corrupted("this file does not follow the previous one")
+
         self._tail = Tail(size=len(data))
         frame: Frame | None = opening
         while frame is not None:
             self._read_frame(data, frame)
             frame = self._next_frame(data, segment, metadata.salt)
-        self._check_end(data, segment, metadata.salt, last)
+
+        self._check_end(data, segment, metadata.salt, last=last)
 
     def _read_opening(self, data: bytes, segment: Segment) -> tuple[Frame, Metadata]:
-        version = data[len(MAGIC)] if data.startswith(MAGIC) and len(data) > len(MAGIC) else FORMAT
+        """Return a segment's first frame and the metadata in it."""
+        # Check the version first, because a frame in another format would look corrupt.
+        has_version = data.startswith(MAGIC) and len(data) > len(MAGIC)
+        version = data[len(MAGIC)] if has_version else FORMAT
         if version != FORMAT:
-            age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
+            writer = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
             raise UnsupportedFormat(
-                f"{segment.path}: log format {version} was written by {age} (this one reads {FORMAT})"
+                f"{segment.path}: log format {version} was written by {writer} (this one reads {FORMAT})"
             )
+
         opened = read_first_frame(data, segment.sequence)
         if opened is None:
             # A segment is renamed into place only after its first frame is synced, so a crash cannot cause this.
@@ -119,13 +131,16 @@ class LogReader:
         return opened
 
     def _read_frame(self, data: bytes, frame: Frame) -> None:
+        """Apply the records in an intact frame, and move the tail past it."""
         self._offset = frame.offset
         try:
             for record in read_records(data, frame):
                 self._apply_record(record)
         except InvalidRecord as error:
             raise self._corrupted(str(error)) from error
-        self._tail.position, self._tail.last_crc = frame.end, frame.crc
+
+        self._tail.position = frame.end
+        self._tail.last_crc = frame.crc
 
     def _apply_record(self, record: object) -> None:
         if isinstance(record, Entry):
@@ -145,17 +160,23 @@ class LogReader:
         entries.append(entry)
 
     def _apply_mark(self, mark: SnapshotMetadata) -> None:
+        """Adopt a mark unless it is older than the current one, and drop the entries that it covers."""
         if mark.index < self._mark.index:
             return
         self._mark = mark
+
         entries = self._entries
-        behind = mark.index + 1 - entries[0].index if entries else 0
-        if 0 < behind <= len(entries) and entries[behind - 1].term == mark.term:
-            del entries[:behind]
-        elif behind > 0:
+        if not entries or mark.index < entries[0].index:
+            return
+
+        covered = mark.index + 1 - entries[0].index
+        if covered <= len(entries) and entries[covered - 1].term == mark.term:
+            del entries[:covered]
+        else:
             entries.clear()  # the snapshot came from a leader with a different log
 
     def _next_frame(self, data: bytes, segment: Segment, salt: int) -> Frame | None:
+        """Return the frame at the tail, or None if there is no intact one."""
         frame = parse_header(data, self._tail.position, segment.sequence, salt)
         if frame is None or not is_body_intact(data, frame):
             return None
@@ -164,64 +185,85 @@ class LogReader:
             raise self._corrupted("a frame does not follow the previous one")
         return frame
 
-    def _check_end(self, data: bytes, segment: Segment, salt: int, last: bool) -> None:
+    def _check_end(self, data: bytes, segment: Segment, salt: int, *, last: bool) -> None:
         """Check that the last intact frame is followed by at most a torn write."""
-        position = self._offset = self._tail.position
-        rest = len(data[position:].rstrip(b"\0"))
+        position = self._tail.position
+        self._offset = position
+        rest = len(data[position:].rstrip(b"\0"))  # preallocated space reads as zeros
         if rest == 0:
             return
+
         if not last:
             raise self._corrupted("a frame is damaged and a later segment exists")
         if _has_later_frame(data, position, segment.sequence, salt):
             raise self._corrupted("a frame is damaged and later ones were written after it was synced")
-        if not _is_torn_write(data, position, segment.sequence, salt, self._tail.last_crc):
+        if not _is_torn_write(data, position, segment.sequence, salt=salt, last_crc=self._tail.last_crc):
             raise self._corrupted("the last frame is complete but its checksum is wrong")
         self._tail.torn = rest
 
     def _result(self) -> Recovered:
-        mark, state = self._mark, self._hard_state
-        if self._entries and self._entries[0].index <= mark.index:
-            del self._entries[: mark.index + 1 - self._entries[0].index]
-        if self._entries and self._entries[0].index != mark.index + 1:
-            raise self._corrupted(f"entries {mark.index + 1} to {self._entries[0].index - 1} are missing")
+        """Check that the entries connect to the mark and reach the commit index, and return the log's contents."""
+        mark = self._mark
+        entries = self._entries
+        if entries and entries[0].index <= mark.index:
+            del entries[: mark.index + 1 - entries[0].index]
+
+        if entries and entries[0].index != mark.index + 1:
+            raise self._corrupted(f"entries {mark.index + 1} to {entries[0].index - 1} are missing")
         if self._metadata is None:
             raise self._corrupted("there is no segment")
-        if state.commit > (self._entries[-1].index if self._entries else mark.index):
+
+        state = self._hard_state
+        last_index = entries[-1].index if entries else mark.index
+        if state.commit > last_index:
             raise self._corrupted(f"entries up to {state.commit} were committed and the log ends before that index")
+
         # Everything up to the mark was applied and therefore committed, even if the hard state has not been written
         # since.
-        state = HardState(max(state.term, mark.term), state.vote, max(state.commit, mark.index))
-        return Recovered(self._metadata, state, mark, self._entries, self._tail.torn)
+        state = HardState(term=max(state.term, mark.term), vote=state.vote, commit=max(state.commit, mark.index))
+        return Recovered(
+            metadata=self._metadata, hard_state=state, mark=mark, entries=entries, torn_bytes=self._tail.torn
+        )
 
     def _corrupted(self, why: str) -> WalCorrupted:
         return WalCorrupted(self._path, self._offset, why)
 
 
 def _has_later_frame(data: bytes, position: int, segment: int, salt: int) -> bool:
+    """Return True if a valid frame header follows the damaged frame at `position`."""
     # Skip the body, because clients control its bytes. If the header with its length is lost too, only the salt, which
     # clients never see, distinguishes a real frame from a value that imitates one.
     damaged = parse_header(data, position, segment, salt)
-    found = data.find(VERSIONED_MAGIC, position + 1 if damaged is None else damaged.end)
-    while found >= 0:
-        if parse_header(data, found, segment, salt) is not None:
+    search_from = position + 1 if damaged is None else damaged.end
+
+    candidate = data.find(VERSIONED_MAGIC, search_from)
+    while candidate >= 0:
+        if parse_header(data, candidate, segment, salt) is not None:
             return True
-        found = data.find(VERSIONED_MAGIC, found + 1)
+        candidate = data.find(VERSIONED_MAGIC, candidate + 1)
     return False
 
 
-def _is_torn_write(data: bytes, position: int, segment: int, salt: int, last_crc: int) -> bool:
+def _is_torn_write(data: bytes, position: int, segment: int, *, salt: int, last_crc: int) -> bool:
     """Return True if the bytes at `position` could be a torn write."""
     frame = parse_header(data, position, segment, salt)
     if frame is not None:
-        return frame.end > len(data) or data[frame.end - 1] == 0 or _has_lost_sector(data, position, frame.end)
+        # A body ends in non-zero padding, so a final zero means that its end was not written.
+        is_cut_off = frame.end > len(data) or data[frame.end - 1] == 0
+        return is_cut_off or _has_lost_sector(data, position, frame.end)
+
     header_end = position + HEADER_SIZE
-    if _has_lost_sector(data, position, min(header_end, len(data))) or not data[header_end:].strip(b"\0"):
+    if _has_lost_sector(data, position, min(header_end, len(data))):
         return True
+    if not data[header_end:].strip(b"\0"):  # nothing was written after the header
+        return True
+
     # The header is neither intact nor lost, but a body follows. Check whether the header belonged to this log.
     return count_matching_fields(data, position, segment, last_crc) < 2
 
 
 def _has_lost_sector(data: bytes, start: int, end: int) -> bool:
+    """Return True if some sector's part of ``data[start:end]`` is all zeros, as if it had never been written."""
     while start < end:
         stop = min(end, (start // SECTOR + 1) * SECTOR)
         if not data[start:stop].strip(b"\0"):

@@ -46,12 +46,15 @@ def segment_path(directory: Path, sequence: int, first_index: int) -> Path:
 
 def list_segments(files: Files, directory: Path) -> list[Segment]:
     """Return all segments, oldest first."""
-    found = []
+    segments = []
     for name in files.names(directory):
         match = _NAME.fullmatch(name)
         if match:
-            found.append(Segment(int(match[1], 16), int(match[2], 16), directory / name))
-    return sorted(found, key=lambda segment: segment.sequence)
+            sequence, first_index = match.groups()
+            segments.append(
+                Segment(sequence=int(sequence, 16), first_index=int(first_index, 16), path=directory / name)
+            )
+    return sorted(segments, key=lambda segment: segment.sequence)
 
 
 class SegmentAllocator:
@@ -101,14 +104,18 @@ class SegmentAllocator:
         Raises:
             OSError: If no such file exists or can be created.
         """
-        prepared, self._next = self._next, None
+        # Use the next segment, or else a new file, or else the reserve.
+        prepared = self._next
+        self._next = None
         if prepared is None:
             prepared = self._try_prepare("next", max(need, self.segment_size))
         if prepared is None:
             self.low_space = True
-            prepared, self._reserve = self._reserve, None
+            prepared = self._reserve
+            self._reserve = None
         if prepared is None:
             raise OSError(errno.ENOSPC, "no space for the next log segment, and the reserve is used up")
+
         if prepared.size < need:
             prepared.file.preallocate(need)
             prepared.size = need
@@ -121,6 +128,7 @@ class SegmentAllocator:
         self._next = self._reserve = None
 
     def _try_prepare(self, name: str, size: int) -> PreparedFile | None:
+        """Create a preallocated file. Return None if the disk is full."""
         path = self._directory / (name + _TEMPORARY)
         file = self._files.create(path)
         try:
@@ -131,4 +139,4 @@ class SegmentAllocator:
             if error.errno in NO_SPACE:
                 return None
             raise
-        return PreparedFile(path, file, size)
+        return PreparedFile(path=path, file=file, size=size)
