@@ -16,6 +16,9 @@ _SMALL_BATCH_BYTES: Final = 1 << 12
 _FEW_KEYS: Final = 16
 _UNITS_PER_CHANGE: Final = 4
 
+_Head = tuple[list[bytes], bytes]
+"""The revision keys of a key's changes in one revision, and the key."""
+
 
 def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     """Read missed events into the watcher's batch until it is full or the budget is spent.
@@ -26,19 +29,27 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
 
     Source: etcd server/storage/mvcc/watcher_group.go (eventBatch), watchable_store.go (syncWatchers).
     """
-    behind = store.revision - watcher.next_revision + 1
-    keys = 1 if watcher.end == b"" else store.index.count_with_deleted(watcher.start, watcher.end)
+    revisions_behind = store.revision - watcher.next_revision + 1
+    if watcher.end == b"":
+        key_count = 1
+    else:
+        key_count = store.index.count_with_deleted(watcher.start, watcher.end)
+
     # A running compaction may still remove records at the compact revision that the history would list.
-    if keys <= max(_FEW_KEYS, min(behind, budget)) and watcher.next_revision > store.compact_revision:
-        found, end = _read_key_history(store, watcher, budget)
+    has_few_keys = key_count <= max(_FEW_KEYS, min(revisions_behind, budget))
+    if has_few_keys and watcher.next_revision > store.compact_revision:
+        revisions, end = _read_key_history(store, watcher, budget)
         is_useful = end > store.revision or end - watcher.next_revision >= budget
-        yield keys + len(found)
+        yield key_count + len(revisions)
         if is_useful:
-            history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in found)
-            return (yield from _add_to_batch(store, watcher, history, end, budget))
-    up_to = min(store.revision, watcher.next_revision + budget - 1)
-    log = ((main, store.changes_in(main)) for main in range(watcher.next_revision, up_to + 1))
-    return (yield from _add_to_batch(store, watcher, log, up_to + 1, budget))
+            history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in revisions)
+            yield from _add_to_batch(store, watcher, history, end=end, budget=budget)
+            return
+
+    # Scan all changes, one revision after the other.
+    last = min(store.revision, watcher.next_revision + budget - 1)
+    log = ((main, store.changes_in(main)) for main in range(watcher.next_revision, last + 1))
+    yield from _add_to_batch(store, watcher, log, end=last + 1, budget=budget)
 
 
 def is_batch_full(watcher: Watcher) -> bool:
@@ -59,32 +70,38 @@ def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
     """
     if not watcher.batch:
         return True
+
     queued = watcher.stream.enqueue_events(watcher, header(), watcher.batch, watcher.batch_bytes)
     if not queued:
         watcher.next_revision = watcher.batch_first_revision
+
     watcher.batch = []
-    watcher.batch_revisions = watcher.batch_bytes = 0
+    watcher.batch_revisions = 0
+    watcher.batch_bytes = 0
     return queued
 
 
 def _add_to_batch(
-    store: Store, watcher: Watcher, found: Iterable[tuple[int, Iterable[Change]]], end: int, budget: int
+    store: Store, watcher: Watcher, revisions: Iterable[tuple[int, Iterable[Change]]], *, end: int, budget: int
 ) -> Steps[None]:
-    """Add the events from (revision, changes) pairs to the batch.
+    """Add the events from (revision, changes) pairs to the batch, until it is full or the budget is spent.
 
     After the last pair, `watcher.next_revision` is set to `end`.
     """
     cost = 0
-    for main, changes in found:
+    for main, changes in revisions:
         selected = []
         cost += 1
         for change in changes:
-            size = len(change[1])
-            if watcher.matches(change[0]) and not watcher.options.excludes(change[2]):
-                selected.append(encode_change(store, main, change, watcher.options.prev_kv))
-                size += len(selected[-1])
+            key, record, deleted = change
+            size = len(record)
+            if watcher.matches(key) and not watcher.options.excludes(deleted):
+                event = encode_change(store, main, change, watcher.options.prev_kv)
+                selected.append(event)
+                size += len(event)
             cost += 1 + size // UNIT_BYTES
             yield 2 + size // UNIT_BYTES
+
         watcher.next_revision = main + 1
         if selected:
             if not watcher.batch:
@@ -92,6 +109,7 @@ def _add_to_batch(
             watcher.batch.extend(selected)
             watcher.batch_revisions += 1
             watcher.batch_bytes += sum(map(len, selected))
+
         if is_batch_full(watcher) or cost >= budget:
             return
     watcher.next_revision = end
@@ -104,21 +122,40 @@ def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list
     distributed among the keys.
     """
     index = store.index
-    keys = [watcher.start] if watcher.end == b"" else index.select_with_deleted(watcher.start, watcher.end)
-    heads = [(rev_keys, key) for key in keys if (rev_keys := index.revisions(key, watcher.next_revision, 1))]
+    if watcher.end == b"":
+        keys = [watcher.start]
+    else:
+        keys = index.select_with_deleted(watcher.start, watcher.end)
+
+    # A heap with each key's next changes. Revision keys sort by revision, so the oldest is on top.
+    heads: list[_Head] = []
+    for key in keys:
+        if rev_keys := index.revisions(key, watcher.next_revision, limit=1):
+            heads.append((rev_keys, key))
     heapify(heads)
-    found: list[tuple[int, list[bytes]]] = []
+
+    revisions: list[tuple[int, list[bytes]]] = []
     cost = 0
     while heads and cost < budget:
-        main, of_revision = main_revision(heads[0][0][0]), list[bytes]()
-        while heads and main_revision(heads[0][0][0]) == main:
+        # Take the oldest revision's changes from every key that has some.
+        main = _oldest_revision(heads)
+        of_revision: list[bytes] = []
+        while heads and _oldest_revision(heads) == main:
             rev_keys, key = heappop(heads)
             of_revision += rev_keys
-            if following := index.revisions(key, main + 1, 1):
+            if following := index.revisions(key, main + 1, limit=1):
                 heappush(heads, (following, key))
-        found.append((main, sorted(of_revision, key=_without_tombstone_mark)))
+        revisions.append((main, sorted(of_revision, key=_without_tombstone_mark)))
         cost += _UNITS_PER_CHANGE * len(of_revision)
-    return found, main_revision(heads[0][0][0]) if heads else store.revision + 1
+
+    if heads:
+        return revisions, _oldest_revision(heads)
+    return revisions, store.revision + 1
+
+
+def _oldest_revision(heads: list[_Head]) -> int:
+    rev_keys, _ = heads[0]
+    return main_revision(rev_keys[0])
 
 
 def _without_tombstone_mark(rev_key: bytes) -> bytes:

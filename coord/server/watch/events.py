@@ -25,13 +25,15 @@ class RevisionEvents:
         """Return the events for the changes at `positions` that pass the filters."""
         selected = []
         cache = self._with_previous if options.prev_kv else self._plain
-        for at in positions:
+        for position in positions:
             yield 1
-            if options.excludes(self._changes.deleted[at]):
+            if options.excludes(self._changes.deleted[position]):
                 continue
-            event = cache.get(at)
+
+            event = cache.get(position)
             if event is None:
-                event = cache[at] = encode_change(self._store, self._revision, self._changes[at], options.prev_kv)
+                event = encode_change(self._store, self._revision, self._changes[position], options.prev_kv)
+                cache[position] = event
                 if len(event) > UNIT_BYTES:
                     yield len(event) // UNIT_BYTES
             selected.append(event)

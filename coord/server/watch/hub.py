@@ -77,43 +77,60 @@ class WatchHub:
     # --- commits
 
     def _committed(self, revision: int, changes: Changes) -> None:
-        if self._synced.count and (len(changes.keys) > 1 or self._synced.matching(changes.keys[0])):
-            invariant(not self.unpublished, "a revision was committed before the previous one was published")
-            self.unpublished = changes
+        """Keep a commit's changes for `publish`, unless it is cheap to tell that no synced watcher needs them."""
+        if not self._synced.count:
+            return
+        if len(changes.keys) == 1 and not self._synced.matching(changes.keys[0]):
+            return
+
+        invariant(not self.unpublished, "a revision was committed before the previous one was published")
+        self.unpublished = changes
 
     def publish(self) -> Steps[None]:
         """Deliver the last commit to the synced watchers. This must finish before the next commit.
 
         The cost depends only on the number of matching watchers. Watchers on the same range share their events.
         """
-        changes, revision = self.unpublished, self._store.revision
+        changes = self.unpublished
+        revision = self._store.revision
         if changes is None:
             return
+
+        # For each group of watchers on the same range, find the positions of the changes in that range.
         matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # keyed by group identity
         for first in range(0, len(changes.keys), _MATCHED_KEYS):
             keys = changes.keys[first : first + _MATCHED_KEYS]
             if len(keys) == _MATCHED_KEYS and not self._synced.may_match(keys):
                 yield _MATCHED_KEYS // 16
                 continue
-            for at, key in enumerate(keys, first):
+            for position, key in enumerate(keys, first):
                 groups = self._synced.matching(key)
                 for group in groups:
-                    matches.setdefault(id(group), (group, []))[1].append(at)
+                    _, positions = matches.setdefault(id(group), (group, []))
+                    positions.append(position)
                 yield 1 + len(groups) // 4
-        events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
+
+        # Select a group's events once for each combination of options. The group is copied, because watchers may join
+        # or leave it between steps.
+        events = RevisionEvents(self._store, revision, changes)
+        header = self._encode_header(revision)
         for group, positions in matches.values():
             by_options: dict[Options, list[bytes]] = {}
             for options, watchers in groupby(list(group), _OPTIONS):
                 if options not in by_options:
                     by_options[options] = yield from events.select(options, positions)
                 yield from self._deliver(watchers, header, by_options[options])
+
         self.unpublished = None
 
     def _deliver(self, watchers: Iterable[Watcher], header: bytes, events: list[bytes]) -> Steps[None]:
         """Queue the same events of the current revision for all of these watchers."""
-        revision, size, units = self._store.revision, sum(map(len, events)), 0
+        revision = self._store.revision
+        size = sum(map(len, events))
         # The work for one watcher includes copying the events, unless they are too large to be flushed.
         cost = 1 + len(events) // _EVENTS_PER_UNIT + min(size, _FLUSHED_BYTES) // UNIT_BYTES
+
+        units = 0
         for watcher in watchers:
             # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
             if events and watcher.synced and watcher.next_revision <= revision:
@@ -123,12 +140,15 @@ class WatchHub:
                 if not stream.enqueue_events(watcher, header, events, size):
                     self._fall_behind(watcher, revision)
                     stream.block(watcher)
-            if (units := units + cost) >= _DELIVERY_UNITS:
+
+            units += cost
+            if units >= _DELIVERY_UNITS:
                 yield units
                 units = 0
         yield units
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
+        """Take a watcher out of the synced ones. It has to catch up from `revision`."""
         self._synced.remove(watcher, watcher.start, watcher.end)
         watcher.synced = False
         watcher.next_revision = revision
@@ -141,6 +161,7 @@ class WatchHub:
                 if watcher.synced and watcher.next_revision <= self._store.revision + 1:
                     self._fall_behind(watcher, max(first, watcher.next_revision))
                     self.lagging[watcher] = None
+
         for call in self.on_work:
             call()
 
@@ -153,11 +174,14 @@ class WatchHub:
             yield 1
 
     def _advance(self, watcher: Watcher, budget: int) -> Steps[None]:
-        stream, store = watcher.stream, self._store
+        """Give a lagging watcher its turn: read some of its backlog, send the batch if it is due, and set its state."""
+        stream = watcher.stream
+        store = self._store
         if not (stream.has_room or watcher.batch):  # avoids reading and discarding thousands of batches
             del self.lagging[watcher]
             stream.block(watcher)
             return
+
         is_compacted = watcher.next_revision < store.compact_revision
         size_before = watcher.batch_bytes
         if not is_compacted:
@@ -165,14 +189,16 @@ class WatchHub:
                 yield from read_backlog(store, watcher, budget)
             if watcher not in self.lagging:  # cancelled in the meantime
                 return
+
+        # Keep an unfinished batch for later, unless it is large and has stopped growing.
         is_current = watcher.next_revision > store.revision
-        has_grown = watcher.batch_bytes > size_before
         if not (is_compacted or is_current or is_batch_full(watcher)):
-            if has_grown and not is_batch_small(watcher):
-                return  # continue with this watcher until its batch is full
             if is_batch_small(watcher):
                 self._move_to_end(watcher)
                 return
+            if watcher.batch_bytes > size_before:
+                return  # continue with this watcher until its batch is full
+
         del self.lagging[watcher]
         if not send_batch(watcher, self.header):
             stream.block(watcher)
@@ -189,15 +215,17 @@ class WatchHub:
 
     def resume(self, stream: WatchStream) -> None:
         """Resume a stream's blocked watchers now that its queue has room."""
-        blocked, stream.blocked = stream.blocked, {}
+        blocked = stream.blocked
+        stream.blocked = {}
         for watcher in blocked:
             self._mark_lagging(watcher)
 
     def _mark_lagging(self, watcher: Watcher) -> None:
-        idle = not self.lagging
+        was_idle = not self.lagging
         self.lagging[watcher] = None
-        for call in self.on_work if idle else ():
-            call()
+        if was_idle:
+            for call in self.on_work:
+                call()
 
     def _mark_synced(self, watcher: Watcher) -> None:
         watcher.synced = True
@@ -208,7 +236,9 @@ class WatchHub:
     @property
     def revision(self) -> int:
         """The revision that all synced watchers have seen, or -1 while some are ahead of others."""
-        return -1 if self.unpublished else self._store.revision
+        if self.unpublished:
+            return -1
+        return self._store.revision
 
     def header(self) -> bytes:
         """Return an encoded response header with the current revision."""

@@ -27,6 +27,7 @@ class _Node(Generic[W]):
         self.watchers: dict[W, None] = {}
 
     def sort_key(self) -> tuple[bytes, bool, bytes]:
+        """Return the key that orders the nodes. Of ranges with the same start, the one without an end is last."""
         return self.start, self.end is None, self.end or b""
 
 
@@ -51,9 +52,11 @@ class WatcherIndex(Generic[W]):
         else:
             node = self._nodes.get((start, end))
             if node is None:
-                node = self._nodes[start, end] = _Node(start, end)
+                node = _Node(start, end)
+                self._nodes[start, end] = node
                 self._root = _insert(self._root, node)
             watchers = node.watchers
+
         invariant(watcher not in watchers, "a watcher was added twice")
         watchers[watcher] = None
         self.count += 1
@@ -77,63 +80,82 @@ class WatcherIndex(Generic[W]):
         """Return False if no watcher covers any of these keys. Much faster than `matching` for adjacent keys."""
         if not self._single_keys.keys().isdisjoint(keys):
             return True
-        node, low, high = self._root, min(keys), max(keys)
+
+        # Search for a range that overlaps the span of the keys.
+        low = min(keys)
+        high = max(keys)
+        node = self._root
         while node is not None:
             if node.start <= high and (node.end is None or low < node.end):
                 return True
+
             # If a range on the left ends after `low` and does not overlap, it starts after `high`, like all later ones.
             left = node.left
-            node = left if left is not None and (left.max_end is None or low < left.max_end) else node.right
+            if left is not None and (left.max_end is None or low < left.max_end):
+                node = left
+            else:
+                node = node.right
         return False
 
     def matching(self, key: bytes) -> list[dict[W, None]]:
         """Return the watchers on `key`, grouped by range."""
-        found = [self._single_keys[key]] if key in self._single_keys else []
+        groups = []
+        if key in self._single_keys:
+            groups.append(self._single_keys[key])
         if self._root is None:
-            return found
+            return groups
+
         pending: list[_Node[W]] = [self._root]
         while pending:
             node = pending.pop()
-            max_end, end = node.max_end, node.end
-            if max_end is not None and max_end <= key:
-                continue
+            if node.max_end is not None and node.max_end <= key:
+                continue  # all ranges in this subtree end before the key
+
             if node.left is not None:
                 pending.append(node.left)
-            if node.start <= key:
-                if end is None or key < end:
-                    found.append(node.watchers)
+            if node.start <= key:  # otherwise this range and all on its right start after the key
+                if node.end is None or key < node.end:
+                    groups.append(node.watchers)
                 if node.right is not None:
                     pending.append(node.right)
-        return found
+        return groups
 
 
 def _update_max_end(node: _Node[W]) -> _Node[W]:
+    """Recompute a node's `max_end` after its children have changed, and return the node."""
     max_end = node.end
     for child in (node.left, node.right):
         if child is None or max_end is None:
             continue
-        max_end = None if child.max_end is None else max(max_end, child.max_end)
+        if child.max_end is None:
+            max_end = None
+        else:
+            max_end = max(max_end, child.max_end)
     node.max_end = max_end
     return node
 
 
-def _split(tree: _Node[W] | None, at: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
-    """Split the tree into the parts below and above `at`, which must not be in the tree."""
+def _split(tree: _Node[W] | None, pivot: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
+    """Split the tree into the parts below and above the sort key `pivot`, which must not be in the tree."""
     if tree is None:
         return None, None
-    if tree.sort_key() < at:
-        tree.right, above = _split(tree.right, at)
+
+    if tree.sort_key() < pivot:
+        tree.right, above = _split(tree.right, pivot)
         return _update_max_end(tree), above
-    below, tree.left = _split(tree.left, at)
+
+    below, tree.left = _split(tree.left, pivot)
     return below, _update_max_end(tree)
 
 
 def _insert(tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
+    """Insert a node, and return the new root."""
     if tree is None:
         return node
     if node.priority > tree.priority:
         node.left, node.right = _split(tree, node.sort_key())
         return _update_max_end(node)
+
     if node.sort_key() < tree.sort_key():
         tree.left = _insert(tree.left, node)
     else:
@@ -142,20 +164,25 @@ def _insert(tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
 
 
 def _merge(below: _Node[W] | None, above: _Node[W] | None) -> _Node[W] | None:
+    """Join two trees, and return the new root. All ranges in `below` must sort before those in `above`."""
     if below is None or above is None:
         return below or above
+
     if below.priority > above.priority:
         below.right = _merge(below.right, above)
         return _update_max_end(below)
+
     above.left = _merge(below, above.left)
     return _update_max_end(above)
 
 
 def _remove(tree: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
+    """Remove a node, and return the new root."""
     invariant(tree is not None, "removed a range that is not in the tree", start=node.start)
     assert tree is not None
     if tree is node:
         return _merge(node.left, node.right)
+
     if node.sort_key() < tree.sort_key():
         tree.left = _remove(tree.left, node)
     else:

@@ -20,9 +20,15 @@ _WATCHER_OVERHEAD_BYTES: Final = 512
 TOO_MANY_WATCHERS: Final = "coord: too many watchers on this connection"
 INVALID_ID: Final = -1
 _AUTO_ID: Final = 0
+
+# The protobuf fields of a WatchResponse, which is encoded by hand so that watchers can share encoded events.
+_WATCH_ID_TAG: Final = b"\x10"
 _CREATED: Final = b"\x18\x01"
 _CANCELED: Final = b"\x20\x01"
+_COMPACT_REVISION_FIELD: Final = b"\x28%b"  # takes a varint
+_CANCEL_REASON_FIELD: Final = b"\x32%b%b"  # takes a length and the text
 _FRAGMENT: Final = b"\x38\x01"
+
 _NO_EVENTS: Final[list[bytes]] = []
 
 
@@ -73,6 +79,7 @@ class Watcher:
         return self.start <= key and (self.end is None or key < self.end)
 
 
+# The values of `WatchCreateRequest.filters`.
 NO_PUT: Final = 0
 NO_DELETE: Final = 1
 
@@ -131,6 +138,7 @@ class WatchStream:
         self.closed = False
         self._hub = hub
         self._wake = wake
+
         # The header fields and events of each response. `pop` joins them, so that waiting streams can share the encoded
         # events.
         self.queue: deque[tuple[bytes, list[bytes]]] = deque()
@@ -146,10 +154,12 @@ class WatchStream:
         end: bytes | None = request.range_end
         if end == b"\0":
             end = None
+
         if request.start_revision < 0:
             return self.refuse(WATCH_COMPACTED)
         if end and end <= start:
             return self.refuse(WATCH_EMPTY_RANGE)
+
         watch_id = request.watch_id
         # Clients cannot distinguish the ID -1 from "no watcher", so a request for it gets an auto-assigned ID.
         if watch_id in (_AUTO_ID, INVALID_ID):
@@ -158,12 +168,19 @@ class WatchStream:
             return self.refuse(WATCH_DUPLICATE_ID)
         if self.quota.watcher_bytes >= QUOTA_WATCHER_BYTES:
             return self.refuse(TOO_MANY_WATCHERS)
-        options = Options(NO_PUT in request.filters, NO_DELETE in request.filters, request.prev_kv)
+
+        # Built with few keywords, because they are slow and every waiter for a lock creates a watcher.
+        no_put = NO_PUT in request.filters
+        no_delete = NO_DELETE in request.filters
+        options = Options(no_put, no_delete, request.prev_kv)
         watcher = Watcher(self, watch_id, start, end, options, id_field=_field_id(watch_id))
-        self.quota.watcher_bytes += watcher.size
-        watcher.fragment, watcher.progress = request.fragment, request.progress_notify
         watcher.start_revision = request.start_revision
+        watcher.fragment = request.fragment
+        watcher.progress = request.progress_notify
+
+        self.quota.watcher_bytes += watcher.size
         self.watchers[watch_id] = watcher
+
         self._enqueue(self._hub.header() + watcher.id_field + _CREATED)
         self._hub.start(watcher)
         return watch_id
@@ -171,9 +188,8 @@ class WatchStream:
     def refuse(self, reason: str) -> int:
         """Queue a response that rejects a create request. Also used for rejections made by the caller."""
         text = reason.encode()
-        self._enqueue(
-            b"%b%b%b%b2%b%b" % (self._hub.header(), _field_id(INVALID_ID), _CREATED, _CANCELED, varint(len(text)), text)
-        )
+        reason_field = _CANCEL_REASON_FIELD % (varint(len(text)), text)
+        self._enqueue(self._hub.header() + _field_id(INVALID_ID) + _CREATED + _CANCELED + reason_field)
         return INVALID_ID
 
     def cancel(self, watch_id: int) -> bool:
@@ -181,6 +197,7 @@ class WatchStream:
         watcher = self.watchers.get(watch_id)
         if watcher is None:
             return False
+
         self._remove_watcher(watcher)
         self._enqueue(self._hub.header() + watcher.id_field + _CANCELED)
         return True
@@ -188,12 +205,13 @@ class WatchStream:
     def progress(self) -> bool:
         """Queue a progress response if all watchers have seen the current revision. Return whether they have."""
         revision = self._hub.revision
-        all_synced = self.watchers and all(
-            watcher.synced and watcher.start_revision <= revision for watcher in self.watchers.values()
-        )
-        if all_synced:
-            self._enqueue(self._hub.header() + _field_id(INVALID_ID))
-        return bool(all_synced)
+        if not self.watchers:
+            return False
+        if not all(watcher.synced and watcher.start_revision <= revision for watcher in self.watchers.values()):
+            return False
+
+        self._enqueue(self._hub.header() + _field_id(INVALID_ID))
+        return True
 
     def tick_progress(self) -> None:
         """Send progress notifications; called once per interval.
@@ -204,7 +222,9 @@ class WatchStream:
         for watcher in self.watchers.values():
             if not watcher.progress:
                 continue
-            if watcher.idle and watcher.synced and watcher.start_revision <= revision and not self.full:
+
+            is_current = watcher.synced and watcher.start_revision <= revision
+            if watcher.idle and is_current and not self.full:
                 self._enqueue(self._hub.header() + watcher.id_field)
             watcher.idle = True
 
@@ -212,14 +232,20 @@ class WatchStream:
         """Stop all watchers because the client has disconnected."""
         if self.closed:
             return
+
         for watcher in list(self.watchers.values()):
             self._remove_watcher(watcher)
+
         self.queue.clear()
         self.quota.waiting.pop(self, None)
         self._release(self._bytes + self._sending_bytes)
-        self._bytes = self._sending_bytes = 0
+        self._bytes = 0
+        self._sending_bytes = 0
+
+        # Drop `_wake` and `output`, because they refer back to this stream.
         self.closed = True
-        self._wake, self.output = lambda: None, None  # they refer back to this stream
+        self._wake = lambda: None
+        self.output = None
         self._hub.remove_stream(self)
 
     # --- responses
@@ -228,28 +254,38 @@ class WatchStream:
         """Return the next encoded `WatchResponse`, or None if there is none. The previous one must have been sent."""
         self._release(self._sending_bytes)
         self._sending_bytes = 0
+
         if not self.queue:
             if self.blocked:
                 self._hub.resume(self)
             return None
+
         header_fields, events = self.queue.popleft()
         self._sending_bytes = len(header_fields) + sum(map(len, events))
         self._bytes -= self._sending_bytes
+
         # Wait until the queue is half empty, because resuming after every response would cost a lookup each time.
         if self.blocked and len(self.queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
             self._hub.resume(self)
-        return b"".join((header_fields, *events)) if events else header_fields
+
+        if not events:
+            return header_fields
+        return b"".join((header_fields, *events))
 
     def flush(self) -> bool:
         """Write the whole queue to `output`. Return False if the responses must be sent one by one, with `pop`."""
-        queue, output = self.queue, self.output
+        queue = self.queue
+        output = self.output
         if not queue:
             return True
         if output is None or self._sending_bytes or not output.has_room(len(queue), self._bytes):
             return False
+
         output.write([header_fields + b"".join(events) for header_fields, events in queue])
         queue.clear()
-        size, self._bytes = self._bytes, 0
+
+        size = self._bytes
+        self._bytes = 0
         self._release(size)
         if self.blocked:
             self._hub.resume(self)
@@ -283,8 +319,12 @@ class WatchStream:
 
     def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes], size: int) -> bool:
         """Queue a response with events, which have `size` bytes in total. Return False if there is no room."""
-        if not (self.has_room or (self.flush() and self.has_room)):
-            return False
+        if not self.has_room:
+            # Writing the queue to the connection may make room.
+            flushed = self.flush()
+            if not flushed or not self.has_room:
+                return False
+
         watcher.idle = False
         header_fields = header + watcher.id_field
         if watcher.fragment and len(events) > 1:
@@ -303,25 +343,30 @@ class WatchStream:
     def cancel_compacted(self, watcher: Watcher, header: bytes, revision: int) -> None:
         """Cancel a watcher whose next revision is compacted. The response is queued even if the queue is full."""
         self._remove_watcher(watcher)
-        self._enqueue(b"%b%b%b\x28%b" % (header, watcher.id_field, _CANCELED, varint(revision)))
+        self._enqueue(header + watcher.id_field + _CANCELED + _COMPACT_REVISION_FIELD % varint(revision))
 
     def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS, size: int = 0) -> None:
         """Queue a response. `size` is the size of its events."""
         was_empty = not self.queue
         self.queue.append((header_fields, events))
+
         size += len(header_fields)
         self._bytes += size
         self.quota.queued_bytes += size
+
         if was_empty:
             self._wake()
 
     def _release(self, size: int) -> None:
+        """Give `size` bytes back to the quota, and resume the streams that are waiting for it."""
         quota = self.quota
         quota.queued_bytes -= size
+
         # Wait until there is room for many responses, because waking thousands of streams for each one takes quadratic
         # time.
         if quota.waiting and quota.queued_bytes <= QUOTA_QUEUE_BYTES * 3 // 4:
-            waiting, quota.waiting = quota.waiting, {}
+            waiting = quota.waiting
+            quota.waiting = {}
             for stream in waiting:
                 self._hub.resume(stream)
 
@@ -333,12 +378,17 @@ class WatchStream:
     def _free_id(self) -> int:
         while self._next_id in self.watchers:
             self._next_id += 1
+
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
 
 def _field_id(watch_id: int) -> bytes:
-    return b"\x10" + varint(watch_id) if watch_id else b""
+    """Encode the field `watch_id`, which protobuf omits if it is 0."""
+    if not watch_id:
+        return b""
+    return _WATCH_ID_TAG + varint(watch_id)
 
 
 def _fragments(header_fields: bytes, events: list[bytes], limit: int) -> list[tuple[bytes, list[bytes]]]:
@@ -348,12 +398,18 @@ def _fragments(header_fields: bytes, events: list[bytes], limit: int) -> list[tu
     """
     if len(header_fields) + sum(map(len, events)) < limit:
         return [(header_fields, events)]
+
     parts: list[list[bytes]] = [[]]
-    size = base = len(header_fields) + len(_FRAGMENT)
+    empty_size = len(header_fields) + len(_FRAGMENT)
+    size = empty_size
     for event in events:
         if parts[-1] and size + len(event) >= limit:
             parts.append([])
-            size = base
+            size = empty_size
         parts[-1].append(event)
         size += len(event)
-    return [*((header_fields + _FRAGMENT, part) for part in parts[:-1]), (header_fields, parts[-1])]
+
+    # All responses but the last are marked as fragments.
+    responses = [(header_fields + _FRAGMENT, part) for part in parts[:-1]]
+    responses.append((header_fields, parts[-1]))
+    return responses
