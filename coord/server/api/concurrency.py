@@ -66,13 +66,15 @@ class ConcurrencyApi:
         """
         lease = await self._lease(ctx, request.lease)
         entered, kv = await self._enter(ctx, request.name, lease)
-        header = entered.header
-        if await self._wait_for_turn(ctx, request.name, kv):
-            left = await self._range(ctx, key=kv.key)
-            if not left.kvs:
-                raise Refused(_SESSION_EXPIRED)
-            header = left.header
-        return lock_pb2.LockResponse(header=header, key=kv.key)
+        waited = await self._wait_for_turn(ctx, request.name, kv)
+        if not waited:
+            return lock_pb2.LockResponse(header=entered.header, key=kv.key)
+
+        # The lease may have expired during the wait, which deletes the key.
+        own = await self._range(ctx, key=kv.key)
+        if not own.kvs:
+            raise Refused(_SESSION_EXPIRED)
+        return lock_pb2.LockResponse(header=own.header, key=kv.key)
 
     async def unlock(self, ctx: Context, request: lock_pb2.UnlockRequest) -> lock_pb2.UnlockResponse:
         """Release a lock, or stop waiting for it.
@@ -96,6 +98,7 @@ class ConcurrencyApi:
         leader = election_pb2.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=lease)
         if kv.value != request.value:  # already a candidate from an earlier call
             await self.proclaim(ctx, election_pb2.ProclaimRequest(leader=leader, value=request.value))
+
         await self._wait_for_turn(ctx, request.name, kv)
         return election_pb2.CampaignResponse(header=entered.header, leader=leader)
 
@@ -107,8 +110,10 @@ class ConcurrencyApi:
         """
         leader = _leader_of(request)
         lease = await self._lease(ctx, leader.lease)
+
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=leader.key, value=request.value, lease=lease))
-        changed = await _response(self._kv.txn(ctx, _if_created(leader.key, leader.rev, [put])))
+        txn = _if_created(leader.key, leader.rev, success=[put])
+        changed = await _response(self._kv.txn(ctx, txn))
         if not changed.succeeded:
             raise Refused(_NOT_LEADER)
         return election_pb2.ProclaimResponse(header=changed.header)
@@ -120,7 +125,8 @@ class ConcurrencyApi:
             Refused: If the request has no leader key.
         """
         leader = _leader_of(request)
-        resigned = await _response(self._kv.txn(ctx, _if_created(leader.key, leader.rev, [_delete(leader.key)])))
+        txn = _if_created(leader.key, leader.rev, success=[_delete(leader.key)])
+        resigned = await _response(self._kv.txn(ctx, txn))
         return election_pb2.ResignResponse(header=resigned.header)
 
     async def leader(self, ctx: Context, request: election_pb2.LeaderRequest) -> election_pb2.LeaderResponse:
@@ -129,10 +135,10 @@ class ConcurrencyApi:
         Raises:
             Refused: If there is no leader.
         """
-        found = await self._oldest(ctx, request.name)
-        if not found.kvs:
+        oldest = await self._oldest(ctx, request.name)
+        if not oldest.kvs:
             raise Refused(_NO_LEADER)
-        return election_pb2.LeaderResponse(header=found.header, kv=found.kvs[0])
+        return election_pb2.LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
     async def observe(self, ctx: Context, stream: CallStream) -> None:
         """Stream the current leader, updates to its value, and each subsequent leader.
@@ -147,15 +153,17 @@ class ConcurrencyApi:
                 await self._observe_leader(ctx, name, stream)
 
     async def _observe_leader(self, ctx: Context, name: bytes, stream: CallStream) -> None:
-        """Stream a leader's values until it is replaced."""
-        found = await self._oldest(ctx, name)
-        if not found.kvs:
-            async with aclosing(self._events(found.header.revision, *_below(name))) as events:
+        """Stream a leader's values until it is replaced. If there is no leader, wait for a change under the name."""
+        oldest = await self._oldest(ctx, name)
+        if not oldest.kvs:
+            key, range_end = _below(name)
+            async with aclosing(self._events(oldest.header.revision, key, range_end)) as events:
                 await anext(events)
             return
-        leader = found.kvs[0]
-        await stream.send(election_pb2.LeaderResponse(header=found.header, kv=leader))
-        async with aclosing(self._events(found.header.revision, leader.key)) as events:
+
+        leader = oldest.kvs[0]
+        await stream.send(election_pb2.LeaderResponse(header=oldest.header, kv=leader))
+        async with aclosing(self._events(oldest.header.revision, leader.key)) as events:
             async for header, event in events:
                 if event.type == mvcc_pb2.Event.DELETE:
                     return
@@ -174,7 +182,8 @@ class ConcurrencyApi:
             request = await stream.receive()
             try:
                 ctx.identity = await self._identify(ctx)  # done here so that these errors lose their code too
-                await stream.send(await handle(ctx, request))
+                response = await handle(ctx, request)
+                await stream.send(response)
             except Refused as refused:
                 # In etcd, these services are clients of the other services and lose the status codes of their errors.
                 raise Refused(Status(UNKNOWN, refused.status.text)) from None
@@ -182,6 +191,7 @@ class ConcurrencyApi:
         return Route(method._replace(kind=Kind.SERVER_STREAM), serve)
 
     async def _lease(self, ctx: Context, lease: int) -> int:
+        """Return `lease`, or grant a new one if it is 0."""
         if lease:
             return lease
         granted = await self._leases.grant(ctx, rpc_pb2.LeaseGrantRequest(TTL=_LEASE_SECONDS))
@@ -190,14 +200,16 @@ class ConcurrencyApi:
     async def _enter(
         self, ctx: Context, name: bytes, lease: int, value: bytes = b""
     ) -> tuple[rpc_pb2.TxnResponse, mvcc_pb2.KeyValue]:
-        """Create a lease's key under a name unless it exists, and return it."""
+        """Create a lease's key under a name unless it exists. Return the transaction's response and the key."""
         key = b"%b/%x" % (name, lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, lease=lease))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
-        entered = await _response(self._kv.txn(ctx, _if_created(key, 0, [put], [get])))
+        entered = await _response(self._kv.txn(ctx, _if_created(key, 0, success=[put], failure=[get])))
         if entered.succeeded:
             return entered, mvcc_pb2.KeyValue(key=key, value=value, create_revision=entered.header.revision)
-        return entered, entered.responses[0].response_range.kvs[0]
+
+        [get_response] = entered.responses
+        return entered, get_response.response_range.kvs[0]
 
     async def _wait_for_turn(self, ctx: Context, name: bytes, own: mvcc_pb2.KeyValue) -> bool:
         """Wait until there is no older key under the name. Return whether there was one.
@@ -219,6 +231,7 @@ class ConcurrencyApi:
                 )
                 if not older.kvs:
                     return waited
+
                 waited = True
                 async with aclosing(self._events(older.header.revision, older.kvs[0].key)) as events:
                     async for _, event in events:
@@ -227,7 +240,7 @@ class ConcurrencyApi:
         except BaseException:
             # The call may have been cancelled, so the deletion cannot be awaited. The replica completes it regardless.
             with suppress(Refused):
-                self._kv.txn(ctx, _if_created(own.key, own.create_revision, [_delete(own.key)]))
+                self._kv.txn(ctx, _if_created(own.key, own.create_revision, success=[_delete(own.key)]))
             raise
 
     async def _oldest(self, ctx: Context, name: bytes) -> rpc_pb2.RangeResponse:
@@ -235,8 +248,11 @@ class ConcurrencyApi:
         return await self._range(ctx, key=key, range_end=range_end, sort_target=_Order.CREATE, limit=1)
 
     async def _range(self, ctx: Context, **request: Any) -> rpc_pb2.RangeResponse:
-        found = await _response(self._kv.range(ctx, rpc_pb2.RangeRequest(**request)))
-        return rpc_pb2.RangeResponse.FromString(b"".join(found) if isinstance(found, list) else found)
+        """Read through the KV service and decode its response, which may come in parts."""
+        encoded = await _response(self._kv.range(ctx, rpc_pb2.RangeRequest(**request)))
+        if isinstance(encoded, list):
+            encoded = b"".join(encoded)
+        return rpc_pb2.RangeResponse.FromString(encoded)
 
     async def _events(
         self, after: int, key: bytes, range_end: bytes = b""
@@ -253,6 +269,7 @@ class ConcurrencyApi:
                         raise Refused(COMPACTED)
                     for event in response.events:
                         yield response.header, event
+
                 arrived.clear()
                 await arrived.wait()
         finally:
@@ -261,7 +278,7 @@ class ConcurrencyApi:
 
 def _below(name: bytes) -> tuple[bytes, bytes]:
     """Return the range of all keys prefixed with the name and a slash."""
-    return name + b"/", name + b"0"
+    return name + b"/", name + b"0"  # "0" is the character after "/"
 
 
 def _leader_of(request: election_pb2.ProclaimRequest | election_pb2.ResignRequest) -> election_pb2.LeaderKey:
@@ -275,7 +292,7 @@ def _delete(key: bytes) -> rpc_pb2.RequestOp:
 
 
 def _if_created(
-    key: bytes, revision: int, success: list[rpc_pb2.RequestOp], failure: list[rpc_pb2.RequestOp] | None = None
+    key: bytes, revision: int, *, success: list[rpc_pb2.RequestOp], failure: list[rpc_pb2.RequestOp] | None = None
 ) -> rpc_pb2.TxnRequest:
     """Return a transaction that succeeds if the key was created at this revision. 0 means it must not exist."""
     compare = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.CREATE, create_revision=revision)
@@ -283,4 +300,7 @@ def _if_created(
 
 
 async def _response(reply: Reply) -> Any:
-    return await reply if isinstance(reply, Pending) else reply
+    """Return a handler's response, waiting for it if it is pending."""
+    if isinstance(reply, Pending):
+        return await reply
+    return reply

@@ -69,9 +69,11 @@ class Passwords:
         raw = password.encode()
         if len(raw) > PASSWORD_BYTES_MAX:
             raise Refused(PASSWORD_TOO_LONG)
+
         import bcrypt
 
-        return b64encode(await self._run(lambda: bcrypt.hashpw(raw, bcrypt.gensalt(self._cost)))).decode()
+        hashed = await self._run(lambda: bcrypt.hashpw(raw, bcrypt.gensalt(self._cost)))
+        return b64encode(hashed).decode()
 
     def check_cost(self, hashed: bytes) -> None:
         """Validate a hash supplied by a client.
@@ -79,7 +81,8 @@ class Passwords:
         Raises:
             Refused: If checking a password against it would take too long.
         """
-        if (cost := _cost_of(hashed)) > self._cost_max:
+        cost = _cost_of(hashed)
+        if cost > self._cost_max:
             raise Refused(Status(INVALID_ARGUMENT, f"bcrypt: cost {cost} exceeds the maximum of {self._cost_max}"))
 
     async def check(self, password: str, hashed: bytes, peer: str) -> bool:
@@ -89,31 +92,41 @@ class Passwords:
             _log.warning("rejecting a login: the password hash's cost is too high for --bcrypt-cost", cost=cost)
         if not 0 < cost <= self._cost_max:
             return False
+
+        # Take the connection's turn, and then the host's.
         async with self._turns.setdefault(peer, asyncio.Lock()):
-            host = self._turns.setdefault(peer.rpartition(":")[0], asyncio.Lock())
-            await host.acquire()
+            host, _, _ = peer.rpartition(":")
+            host_turn = self._turns.setdefault(host, asyncio.Lock())
+            await host_turn.acquire()
+
             # The slot stays occupied even if the client cancels. Otherwise an attacker could treat "no immediate
             # response" as "wrong password" and guess at the speed of the faster hash.
             checking = asyncio.create_task(self._check(password.encode()[:PASSWORD_BYTES_MAX], hashed))
-            checking.add_done_callback(lambda _: host.release())
+            checking.add_done_callback(lambda _: host_turn.release())
             return await asyncio.shield(checking)
 
     async def _check(self, raw: bytes, hashed: bytes) -> bool:
+        """Check a password against the cache, or else with bcrypt. Cache it if it is correct."""
         import bcrypt
 
         fast = hashlib.blake2b(raw, key=self._secret).digest()
         if self._is_known(hashed, fast):
             return True
+
         async with self._bcrypt:
             try:
-                right = self._is_known(hashed, fast) or await self._run(lambda: bcrypt.checkpw(raw, hashed))
+                # Another login may have verified the same password while this one was waiting.
+                is_correct = self._is_known(hashed, fast)
+                if not is_correct:
+                    is_correct = await self._run(lambda: bcrypt.checkpw(raw, hashed))
             except ValueError:  # an administrator has stored an invalid hash
                 return False
-            if right:
+
+            if is_correct:
                 if len(self._known) >= _KNOWN_MAX:
                     self._known.clear()
                 self._known[hashed] = fast
-            return right
+            return is_correct
 
     def _is_known(self, hashed: bytes, fast: bytes) -> bool:
         return hmac.compare_digest(self._known.get(hashed, b""), fast)
@@ -124,8 +137,10 @@ class Passwords:
 
 def _cost_of(hashed: bytes) -> int:
     """Return the cost of a bcrypt hash, which has the form ``$2b$10$…``; 0 if it is not one."""
-    found = re.match(rb"\$2[abxy]\$(\d\d)\$", hashed)
-    return int(found[1]) if found else 0
+    match = re.match(rb"\$2[abxy]\$(?P<cost>\d\d)\$", hashed)
+    if match is None:
+        return 0
+    return int(match["cost"])
 
 
 _TTL_DEFAULT: Final = "5m"
@@ -149,21 +164,34 @@ class JsonWebTokens:
         except ImportError:
             raise ConfigError("--auth-token=jwt requires PyJWT; install coord with its 'jwt' extra") from None
         self._jwt = jwt
-        given = {name: value for name, _, value in (option.partition("=") for option in options.split(",")[1:])}
+
+        given: dict[str, str] = {}
+        for option in options.split(",")[1:]:  # the first part is "jwt"
+            name, _, value = option.partition("=")
+            given[name] = value
+
         self._method = given.get("sign-method", "none")
         algorithm = get_default_algorithms().get(self._method)
         if algorithm is None or self._method == "none":
             raise ConfigError("auth: invalid auth options")
+
         try:
             self._ttl = parse_duration(given.get("ttl") or _TTL_DEFAULT)
-            private, public = (_read_key(algorithm, given.get(name)) for name in ("priv-key", "pub-key"))
+            private = _read_key(algorithm, given.get("priv-key"))
+            public = _read_key(algorithm, given.get("pub-key"))
         except (OSError, ValueError, jwt.PyJWTError) as error:
             raise ConfigError(f"auth: invalid auth options: {error}") from error
+
         self._signing = private
-        self._verifying = private.public_key() if hasattr(private, "public_key") else private or public
+        if hasattr(private, "public_key"):
+            self._verifying = private.public_key()
+        else:  # a shared secret, or only a public key
+            self._verifying = private or public
         if self._verifying is None:
             raise ConfigError("auth: missing key data")
-        if None not in (private, public) and public != self._verifying and not self._method.startswith("HS"):
+
+        is_key_pair = private is not None and public is not None and not self._method.startswith("HS")
+        if is_key_pair and public != self._verifying:
             raise ConfigError("auth: public and private keys don't match")
 
     def create(self, user: str, auth_revision: int) -> str:
@@ -174,6 +202,7 @@ class JsonWebTokens:
         """
         if self._signing is None:
             raise Refused(_VERIFY_ONLY)
+
         claims = {"username": user, "revision": auth_revision, "exp": int(time.time() + self._ttl)}
         return self._jwt.encode(claims, self._signing, self._method)
 
@@ -181,21 +210,27 @@ class JsonWebTokens:
         """Return a token's user and auth revision, or None if the token is invalid."""
         try:
             claims = self._jwt.decode(token, self._verifying, [self._method], _IGNORED_CLAIMS)
-            user, revision = claims["username"], claims["revision"]
+            user = claims["username"]
+            revision = claims["revision"]
             if not isinstance(user, str) or type(revision) not in (int, float):
                 return None
             revision = int(revision) % 2**64  # etcd converts it to an unsigned number
         except (self._jwt.PyJWTError, KeyError, ValueError, TypeError, OverflowError):
             return None
+
         # Revision 0 would exempt the token from the staleness check. etcd treats it as "no user".
-        return (user if revision else ""), revision
+        if not revision:
+            return "", 0
+        return user, revision
 
 
 def _read_key(algorithm: Any, path: str | None) -> Any:
+    """Load a key or a certificate's public key from a file. Return None if no path is given."""
     if not path:
         return None
     with open(path, "rb") as file:
         content = file.read()
+
     if b"-----BEGIN CERTIFICATE-----" in content:  # etcd also derives the public key from it
         from cryptography.x509 import load_pem_x509_certificate
 
