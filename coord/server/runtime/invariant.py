@@ -19,4 +19,5 @@ def invariant(condition: object, what: str, **facts: object) -> None:
     """
     if not condition:
         detail = ", ".join(f"{name}={value!r}" for name, value in facts.items())
-        raise InvariantBroken(f"{what} ({detail})" if detail else what)
+        message = f"{what} ({detail})" if detail else what
+        raise InvariantBroken(message)

@@ -14,7 +14,7 @@ import sys
 from collections.abc import MutableMapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 import structlog
 
@@ -41,9 +41,11 @@ class _Event(dict[str, Any]):
     """An event that renders readably in applications that embed a server and format their own logs."""
 
     def __str__(self) -> str:
-        fields = {name: value for name, value in self.items() if name not in _NOT_FIELDS}
-        text = " ".join((str(self.get("event", "")), *(f"{name}={value}" for name, value in fields.items())))
-        return f"{text}\n{self['exception']}" if "exception" in self else text
+        fields = [f"{name}={value}" for name, value in self.items() if name not in _NOT_FIELDS]
+        text = " ".join([str(self.get("event", "")), *fields])
+        if "exception" in self:
+            text += f"\n{self['exception']}"
+        return text
 
     @classmethod
     def processor(cls, _logger: Any, _method: str, event: MutableMapping[str, Any]) -> _Event:
@@ -79,26 +81,35 @@ def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Ha
         foreign_pre_chain=[structlog.stdlib.ExtraAdder()],
         processors=[_zap_fields, structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_renderers(style)],
     )
+
+    # Several names mean stderr, and each destination gets only one handler.
+    destinations = ["stderr" if output in _STDERR else output for output in outputs or ("default",)]
     handlers: list[logging.Handler] = []
-    for output in dict.fromkeys("stderr" if each in _STDERR else each for each in outputs or ("default",)):
-        handler: logging.Handler
-        if output in ("stderr", "stdout"):
-            stream: TextIO = sys.stdout if output == "stdout" else sys.stderr
-            handler = logging.StreamHandler(stream)
-        elif output == "/dev/null":
-            handler = logging.NullHandler()
-        else:
-            with suppress(FileExistsError):
-                Path(output).touch(0o600, exist_ok=False)
-            handler = logging.FileHandler(output, encoding="utf-8")
+    for destination in dict.fromkeys(destinations):
+        handler = _make_handler(destination)
         handler.setFormatter(formatter)
         handlers.append(handler)
+
     root = logging.getLogger("coord")
     root.setLevel(_LEVELS[level])
     root.propagate = False
     for handler in handlers:
         root.addHandler(handler)
     return handlers
+
+
+def _make_handler(destination: str) -> logging.Handler:
+    if destination == "stderr":
+        return logging.StreamHandler(sys.stderr)
+    if destination == "stdout":
+        return logging.StreamHandler(sys.stdout)
+    if destination == "/dev/null":
+        return logging.NullHandler()
+
+    # Create the file first, so that only its owner can read it.
+    with suppress(FileExistsError):
+        Path(destination).touch(0o600, exist_ok=False)
+    return logging.FileHandler(destination, encoding="utf-8")
 
 
 def release(handlers: Sequence[logging.Handler]) -> None:
@@ -122,6 +133,8 @@ def _zap_fields(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> 
         "caller": _caller(event.pop("pathname", record.pathname), event.pop("lineno", record.lineno)),
         "msg": event.pop("event", ""),
     }
+
+    # The event's other fields follow, and the stack trace comes last.
     trace = event.pop("exception", "")
     event.pop("exc_info", None)
     fields.update(event)
@@ -150,4 +163,8 @@ def _console(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> str
     if event:
         fields = structlog.processors.JSONRenderer(default=str)(None, "", event)
         columns.append(fields if isinstance(fields, str) else fields.decode())
-    return "\t".join(columns) + (f"\n{trace}" if trace else "")
+
+    line = "\t".join(columns)
+    if trace:
+        line += f"\n{trace}"
+    return line

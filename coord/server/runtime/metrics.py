@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from coord._system.processes import resource_usage
 
 _START_TIME = time.time()
-_SECONDS = tuple(0.0001 * 2**n for n in range(17))
+_SECONDS = tuple(0.0001 * 2**n for n in range(17))  # from 0.1 ms to 6.6 s
 
 
 class Histogram:
@@ -49,9 +49,10 @@ class Appends:
         self._waiting_since = 0.0
 
     def on_send(self, now: float) -> None:
-        """Count a message."""
+        """Count a message, and start a round-trip measurement unless one is running."""
         self.sent += 1
-        self._waiting_since = self._waiting_since or now
+        if not self._waiting_since:
+            self._waiting_since = now
 
     def on_loss(self) -> None:
         """Count a lost message. The follower's downtime is not recorded as a round trip."""

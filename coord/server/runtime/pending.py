@@ -49,11 +49,15 @@ class Pending(Generic[T]):
 
     def resolve(self, value: T) -> None:
         """Set the result. Ignored if already done, since a timeout may have fired first."""
-        if not self.done:
-            self.done, self._value = True, value
-            listeners, self._listeners = self._listeners, []
-            for listener in listeners:
-                listener(self)
+        if self.done:
+            return
+        self.done = True
+        self._value = value
+
+        listeners = self._listeners
+        self._listeners = []
+        for listener in listeners:
+            listener(self)
 
     def fail(self, error: BaseException) -> None:
         """Set an exception. Ignored if already done."""
@@ -78,7 +82,12 @@ class Pending(Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.on_done(lambda _: None if future.done() else future.set_result(None))
+
+            def wake(_: Pending[T]) -> None:
+                if not future.done():  # the waiting task may have been cancelled
+                    future.set_result(None)
+
+            self.on_done(wake)
             yield from future
         return self.result()
 
@@ -101,16 +110,19 @@ class Chained(Pending[Any]):
         self.fail(asyncio.CancelledError())
 
     def _first_done(self, first: Pending[Any]) -> None:
+        """Start the second part, unless the first one failed or this was cancelled."""
         if self.done:
             return
         if first.error is not None:
             self.fail(first.error)
             return
+
         try:
             self._second = self._start()
         except Exception as error:  # noqa: BLE001 - it is delivered to the listeners
             self.fail(error)
             return
+
         if isinstance(self._second, Pending):
             self._second.on_done(self._second_done)
         else:
@@ -156,5 +168,7 @@ def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) ->
 
 
 def after(first: Pending[Any] | None, start: Callable[[], T]) -> T | Pending[Any]:
-    """Call `start` once `first` is done, or immediately if it is None, and return a `Pending` for the result."""
-    return start() if first is None else Chained(first, start)
+    """Call `start` once `first` is done, and return a `Pending` for its result. If `first` is None, just call it."""
+    if first is None:
+        return start()
+    return Chained(first, start)

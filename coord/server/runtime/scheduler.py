@@ -67,11 +67,12 @@ class Scheduler:
         self.exhausted = False
         self.spent = 0
         self.largest_step = 0
+
         self._loop = loop
-        self._refilled_at = 0
+        self._refilled_at = 0  # `spent` at the last refill
         self._lanes: dict[object, deque[Job[Any]]] = {}
-        self._runnable: deque[object] = deque()
-        self._apply_streak = 0
+        self._runnable: deque[object] = deque()  # lanes, in the order of their next steps
+        self._apply_streak = 0  # consecutive steps of `APPLY`
         self._scheduled = False
         self._stopped = False
 
@@ -80,6 +81,7 @@ class Scheduler:
         self.spent += units
         if units > self.largest_step:
             self.largest_step = units
+
         if self.spent - self._refilled_at >= self.budget and not self.exhausted:
             self.exhausted = True
             self._loop.call_soon(self._refill)
@@ -92,7 +94,8 @@ class Scheduler:
         elif lane in self._lanes:
             self._lanes[lane].append(job)
         else:
-            lane = job if lane is None else lane
+            if lane is None:
+                lane = job
             self._lanes[lane] = deque((job,))
             self._resume(lane)
         return job
@@ -127,12 +130,15 @@ class Scheduler:
 
     def abort(self, error: Exception) -> None:
         """Fail all current jobs."""
-        for job in [job for jobs in self._lanes.values() for job in jobs]:
+        # Copy them first, because a listener of an aborted job may start another one.
+        current = [job for jobs in self._lanes.values() for job in jobs]
+        for job in current:
             job.abort(error)
 
     def _step(self, steps: Steps[Any]) -> bool:
         """Advance `steps` by about `STEP` units. Return False if they have to wait."""
-        units, limit = 1, min(STEP, self.budget)
+        units = 1
+        limit = min(STEP, self.budget)
         try:
             while (cost := next(steps)) != WAIT:
                 units += cost
@@ -143,30 +149,41 @@ class Scheduler:
             self.charge(units)
 
     def _resume(self, lane: object) -> None:
+        """Make a lane runnable, and ensure that the lanes will run. An exhausted scheduler runs them at its refill."""
         self._enqueue(lane)
         if not (self._scheduled or self.exhausted):
             self._scheduled = True
             self._loop.call_soon(self._run_lanes)
 
     def _enqueue(self, lane: object) -> None:
-        if lane is APPLY:
-            self._runnable.insert(int(self._apply_streak >= _APPLY_STEPS), lane)
-        else:
+        """Queue a lane for its next step. `APPLY` goes first, but lets another lane pass after `_APPLY_STEPS` steps."""
+        if lane is not APPLY:
             self._runnable.append(lane)
+        elif self._apply_streak < _APPLY_STEPS:
+            self._runnable.insert(0, lane)
+        else:
+            self._runnable.insert(1, lane)
 
     def _refill(self) -> None:
-        self.exhausted, self._refilled_at = False, self.spent
+        self.exhausted = False
+        self._refilled_at = self.spent
         self._run_lanes()
 
     def _run_lanes(self) -> None:
+        """Give the runnable lanes one step at a time, until the budget is used up."""
         self._scheduled = False
         while self._runnable and not self.exhausted:
             lane = self._runnable.popleft()
-            self._apply_streak = self._apply_streak + 1 if lane is APPLY else 0
+            if lane is APPLY:
+                self._apply_streak += 1
+            else:
+                self._apply_streak = 0
+
             jobs = self._lanes[lane]
             if not self._advance(jobs[0]):
                 self._loop.call_later(_WAIT_SECONDS, self._resume, lane)
                 continue
+
             if jobs[0].done:
                 jobs.popleft()
             if jobs:
@@ -175,6 +192,7 @@ class Scheduler:
                 del self._lanes[lane]
 
     def _advance(self, job: Job[Any]) -> bool:
+        """Run one step of a job, and complete it if that was its last. Return False if it has to wait."""
         try:
             return job.done or self._step(job.steps)
         except StopIteration as done:

@@ -36,8 +36,12 @@ def finish(steps: Steps[T]) -> T:
 
 def sorted_steps(items: list[Sortable]) -> Steps[Iterator[Sortable]]:
     """Sort `items` in runs. The returned iterator merges them, at one unit per item."""
+    items_per_unit = 4
+    run_length = items_per_unit * STEP
+
     runs = []
-    for at in range(0, len(items), 4 * STEP):
-        runs.append(sorted(items[at : at + 4 * STEP]))
-        yield len(runs[-1]) // 4
+    for start in range(0, len(items), run_length):
+        run = sorted(items[start : start + run_length])
+        runs.append(run)
+        yield len(run) // items_per_unit
     return merge(*runs)

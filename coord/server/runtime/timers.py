@@ -42,5 +42,6 @@ class Periodic:
             self._timer = None
             self._fail(error)
             return
-        if self._timer is not None:
+
+        if self._timer is not None:  # `work` may have called `stop`
             self.start()

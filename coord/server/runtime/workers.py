@@ -29,6 +29,7 @@ class WorkerThread:
         self._jobs_event = Wakeup(blocking=True)
         self._results_event = Wakeup()
         loop.add_reader(self._results_event.fileno(), self._report)
+
         # A daemon thread: a server exiting after a fatal error must not wait for an unresponsive disk.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -59,33 +60,40 @@ class WorkerThread:
 
     def stop(self) -> None:
         """Wait until the queued jobs are done and the thread has exited. Their results are reported afterwards."""
-        self._jobs.append(None)
+        self._jobs.append(None)  # makes the thread exit
         self._jobs_event.post()
         self._thread.join()
+
         self._loop.remove_reader(self._results_event.fileno())
         self._results_event.close()
         self._jobs_event.close()
+
         while self._results:
             done, result, failure = self._results.popleft()
             self._loop.call_soon(done, result, failure)
 
     def _run(self) -> None:
+        """Run the jobs as they arrive. This is the worker thread."""
         while True:
-            self._jobs_event.clear()
+            self._jobs_event.clear()  # blocks until a job is posted
             while self._jobs:
                 job = self._jobs.popleft()
                 if job is None:
                     return
+
                 work, done = job
-                result, failure = None, None
+                result = None
+                failure = None
                 try:
                     result = work()
                 except BaseException as error:  # noqa: BLE001 - the loop handles it; here it would silently end the thread
                     failure = error
+
                 self._results.append((done, result, failure))
                 self._results_event.post()
 
     def _report(self) -> None:
+        """Call `done` for each finished job. Runs on the loop."""
         self._results_event.clear()
         try:
             while self._results:
