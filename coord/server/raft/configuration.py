@@ -52,6 +52,7 @@ class ConfChange:
             change = ConfChange(ChangeKind(kind), member, data[_CHANGE.size :])
         except (struct.error, ValueError) as error:
             raise ChangeRefused(f"not a configuration change: {error}") from error
+
         if header != _HEADER:
             raise ChangeRefused(f"configuration change has unknown version {header.hex()}")
         return change
@@ -94,9 +95,18 @@ class Config:
             raise ChangeRefused("member ID must not be 0")
         if change.kind is ChangeKind.UPDATE:
             return self
-        one = {change.id}
-        voters = self.voters | one if change.kind is ChangeKind.ADD_VOTER else self.voters - one
-        learners = self.learners | one if change.kind is ChangeKind.ADD_LEARNER else self.learners - one
+
+        member = {change.id}
+        if change.kind is ChangeKind.ADD_VOTER:
+            voters = self.voters | member
+            learners = self.learners - member
+        elif change.kind is ChangeKind.ADD_LEARNER:
+            voters = self.voters - member
+            learners = self.learners | member
+        else:
+            voters = self.voters - member
+            learners = self.learners - member
+
         if not voters:
             raise ChangeRefused("no voter would be left")
         return Config(voters, learners)

@@ -51,23 +51,28 @@ class Core:
         self.log = Log(storage, settings.max_committed_size or settings.max_message_size)
         self.tracker = Tracker(settings.max_inflight_messages, settings.max_inflight_size)
         self.tracker.set_config(Config.from_state(conf), self.log.last_index)
+
         self.term = state.term
         self.vote = state.vote
         self.leader = 0
         self.role = Role.FOLLOWER
+
         self.election_elapsed = 0
         self.leaderless_ticks = 0
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
+
         self.term_start = 0
         self.transferee = 0
         self.pending_change = 0
         self.uncommitted_size = 0
         self.reads = PendingReads()
         self.broadcast_due = False
+
         self.read_states: list[ReadState] = []
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
+
         # The stored commit index is not always synced and may be stale, but applied entries are known to be committed.
         self.log.commit_to(max(state.commit, settings.applied))
         self.log.applied_to(settings.applied)
@@ -90,5 +95,11 @@ class Core:
 
     def send(self, kind: Kind, to: int, *, term: int | None = None, **fields: Any) -> None:
         """Queue a message for the next `Ready`. The term defaults to the current one."""
-        message = Message(kind, to, self.id, self.term if term is None else term, **fields)
-        (self.messages_after_sync if kind in AFTER_SYNC else self.messages).append(message)
+        if term is None:
+            term = self.term
+        message = Message(kind, to, self.id, term, **fields)
+
+        if kind in AFTER_SYNC:
+            self.messages_after_sync.append(message)
+        else:
+            self.messages.append(message)

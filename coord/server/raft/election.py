@@ -28,14 +28,18 @@ def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
     """Request votes from all voters. With `pre_vote`, only check whether they would be granted."""
     if pre_vote:
         become_pre_candidate(core)
-        kind, term = Kind.PRE_VOTE, core.term + 1
+        kind = Kind.PRE_VOTE
+        term = core.term + 1
         # A pre-vote need not be durable, so the member's own pre-vote counts immediately.
         if _record_vote(core, core.id, granted=True) is VoteResult.WON:
             campaign(core, pre_vote=False)
             return
     else:
         become_candidate(core)
-        kind, term = Kind.VOTE, core.term
+        kind = Kind.VOTE
+        term = core.term
+
+    # Voters compare their logs with the last entry. The commit index and its term are for `_learn_commit`.
     log = core.log
     position = {"index": log.last_index, "log_term": log.last_term}
     committed = {"commit": log.committed, "hint": log.term(log.committed)}
@@ -54,7 +58,9 @@ def on_vote_response(core: Core, message: Message) -> None:
     """Count a voter's response if it belongs to the current campaign."""
     if message.reject and _learn_commit(core, message.commit, message.log_term):
         return
+
     if core.role is Role.PRE_CANDIDATE:
+        # A granted pre-vote carries the term that it was requested for. One for another term is stale.
         if message.kind is Kind.PRE_VOTE_RESP and (message.reject or message.term == core.term + 1):
             _count_vote(core, message.sender, granted=not message.reject)
     elif message.kind is Kind.VOTE_RESP:
@@ -83,6 +89,7 @@ def _learn_commit(core: Core, index: int, term: int) -> bool:
 
 
 def _count_vote(core: Core, voter: int, *, granted: bool) -> None:
+    """Record a vote, and act on the result if it decides the election."""
     result = _record_vote(core, voter, granted=granted)
     if result is VoteResult.WON:
         if core.role is Role.PRE_CANDIDATE:
@@ -105,9 +112,14 @@ def on_vote_request(core: Core, message: Message) -> None:
     be needed to elect the leader that will send it that configuration.
     """
     pre_vote = message.kind is Kind.PRE_VOTE
-    free = core.vote == message.sender or (not core.vote and not core.leader) or (pre_vote and message.term > core.term)
     response = Kind.PRE_VOTE_RESP if pre_vote else Kind.VOTE_RESP
-    if not (free and core.log.up_to_date(message.index, message.log_term)):
+
+    repeats_vote = core.vote == message.sender
+    undecided = not core.vote and not core.leader
+    for_later_term = pre_vote and message.term > core.term
+    can_vote = repeats_vote or undecided or for_later_term
+
+    if not (can_vote and core.log.up_to_date(message.index, message.log_term)):
         commit = core.log.committed
         core.send(response, message.sender, reject=True, commit=commit, log_term=core.log.term(commit))
         if core.role is not Role.LEADER and message.sender in core.tracker.progress:
@@ -117,6 +129,7 @@ def on_vote_request(core: Core, message: Message) -> None:
                 become_follower(core, message.term - 1, 0)
             _learn_commit(core, message.commit, message.hint)
         return
+
     # A pre-vote is for the next term, not this member's current one. The response must carry that term, or the
     # candidate would discard it as stale.
     core.send(response, message.sender, term=message.term)
@@ -148,13 +161,17 @@ def transfer(core: Core, to: int) -> None:
         if core.leader:
             core.send(Kind.TRANSFER_LEADER, core.leader, hint=to)
         return
+
     if to not in core.tracker.config.voters or core.transferee == to:
         return
-    core.transferee = 0
+    core.transferee = 0  # cancel any transfer to another member
     if to == core.id:
         return
-    core.election_elapsed = 0
+
+    core.election_elapsed = 0  # the transfer gets a whole election timeout
     core.transferee = to
+
+    # If `to` still lacks entries, `finish_transfer` tells it to campaign once it has acknowledged them.
     progress = core.tracker.progress[to]
     if progress.match == core.log.last_index:
         core.send(Kind.TIMEOUT_NOW, to)

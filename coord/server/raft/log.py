@@ -53,7 +53,9 @@ class Log:
     @property
     def first_index(self) -> int:
         snapshot = self.unstable.snapshot
-        return snapshot.index + 1 if snapshot is not None else self.storage.first_index()
+        if snapshot is not None:
+            return snapshot.index + 1
+        return self.storage.first_index()
 
     @property
     def last_index(self) -> int:
@@ -82,6 +84,8 @@ class Log:
             raise Unavailable(index)  # storage may still hold an entry there from a truncated suffix
         if offset >= 0:
             return unstable.entries[offset].term
+
+        # The entry precedes the unstable ones. A received snapshot supersedes everything in storage.
         if unstable.snapshot is None:
             return self.storage.term(index)
         if index < unstable.snapshot.index:
@@ -110,16 +114,19 @@ class Log:
         """
         if low >= high:
             return []
+
         unstable = self.unstable
         offset = unstable.offset
         if low >= offset:
             return limit_size(unstable.entries[low - offset : high - offset], max_size)
         if unstable.snapshot is not None:
             raise Compacted(low)
-        found = self.storage.entries(low, min(high, offset), max_size)
-        if high <= offset or len(found) < offset - low:
-            return found
-        return limit_size(found + unstable.entries[: high - offset], max_size)
+
+        # The range begins in storage. It continues with unstable entries, unless it ends there or `max_size` cut it.
+        stored = self.storage.entries(low, min(high, offset), max_size)
+        if high <= offset or len(stored) < offset - low:
+            return stored
+        return limit_size(stored + unstable.entries[: high - offset], max_size)
 
     def snapshot(self) -> SnapshotMetadata:
         """Return the latest snapshot.
@@ -138,11 +145,11 @@ class Log:
         """
         while index > 0:
             try:
-                found = self.term(index)
+                entry_term = self.term(index)
             except RaftError:
                 return index, 0
-            if found <= term:
-                return index, found
+            if entry_term <= term:
+                return index, entry_term
             index -= 1
         return 0, 0
 
@@ -167,10 +174,13 @@ class Log:
         """
         if not self.matches(index, term):
             return None
+
+        first_new = self._first_new(entries)
+        if first_new < len(entries):
+            self.append(entries[first_new:] if first_new else entries)  # usually all are new, and need no copy
+
+        # Entries after those of this message may differ from the leader's, so they must not be committed.
         last_new = index + len(entries)
-        new = self._first_new(entries)
-        if new < len(entries):
-            self.append(entries[new:] if new else entries)
         self.commit_to(min(commit, last_new))
         return last_new
 
@@ -198,13 +208,19 @@ class Log:
 
     def max_appliable_index(self) -> int:
         """Return the index of the last entry that is both committed and persisted locally, and so can be applied."""
-        return 0 if self.unstable.snapshot is not None else min(self.committed, self.unstable.offset - 1)
+        if self.unstable.snapshot is not None:
+            return 0
+        return min(self.committed, self.unstable.offset - 1)
 
     def next_committed(self) -> list[Entry]:
         """Return the next entries to apply, up to the size limit of a `Ready`."""
-        if self.committed == self.applied or (high := self.max_appliable_index()) <= self.applied:
+        if self.committed == self.applied:
             return []
-        return self.entries(self.applied + 1, high + 1, self.max_committed_size)
+
+        last = self.max_appliable_index()
+        if last <= self.applied:
+            return []
+        return self.entries(self.applied + 1, last + 1, self.max_committed_size)
 
     def applied_to(self, index: int) -> None:
         """Mark the entries up to `index` as applied."""
@@ -216,10 +232,10 @@ class Log:
         """Return whether a configuration change is committed but not applied."""
         index = self.applied + 1
         while index <= self.committed:
-            found = self.entries(index, self.committed + 1, self.max_committed_size)
-            if any(entry.kind != NORMAL for entry in found):
+            batch = self.entries(index, self.committed + 1, self.max_committed_size)
+            if any(entry.kind != NORMAL for entry in batch):
                 return True
-            index += len(found)
+            index += len(batch)
         return self.deferred_change
 
 
@@ -238,13 +254,14 @@ class Unstable:
 
     def append(self, entries: list[Entry]) -> None:
         """Append entries, first truncating the log at the first one's index."""
-        keep = entries[0].index - self.offset
+        keep = entries[0].index - self.offset  # how many unstable entries precede the new ones
         if keep == len(self.entries):
             self.entries.extend(entries)
         elif keep > 0:
             invariant(keep < len(self.entries), "the log has a gap", index=entries[0].index)
             self.entries[keep:] = entries
         else:
+            # They replace all unstable entries, and possibly some stored ones.
             self.offset = entries[0].index
             self.entries = list(entries)
 
@@ -280,9 +297,9 @@ class MemoryStorage:
     def __init__(self, conf: ConfState | None = None) -> None:
         """Create an empty log with `conf` as the initial configuration."""
         self.hard_state = HardState()
-        self._snapshot = SnapshotMetadata(0, 0, conf or ConfState())
+        self._snapshot = SnapshotMetadata(index=0, term=0, conf=conf or ConfState())
         # The first entry is a placeholder for the compacted prefix. Only its index and term are valid.
-        self._entries = [Entry(0, 0, NORMAL, b"")]
+        self._entries = [Entry(term=0, index=0, kind=NORMAL, data=b"")]
         self._bytes = 0  # size of the other entries
 
     def initial_state(self) -> tuple[HardState, ConfState]:
@@ -335,7 +352,9 @@ class MemoryStorage:
 
         The result never exceeds `last`, even if the entries after `last` are larger than `size`.
         """
-        first, excess, position = self._entries[0].index, self._bytes - size, 0
+        first = self._entries[0].index
+        excess = self._bytes - size
+        position = 0
         while excess > 0 and first + position < last:
             position += 1
             excess -= len(self._entries[position].data)
@@ -352,11 +371,13 @@ class MemoryStorage:
             entries = entries[first - entries[0].index + 1 :]
         if not entries:
             return
+
         offset = entries[0].index - first
         invariant(offset <= len(self._entries), "the log has a gap", first=first, offset=offset)
         if offset < len(self._entries):
             self._bytes -= total_size(self._entries[offset:])
             del self._entries[offset:]
+
         self._bytes += total_size(entries)
         self._entries.extend(entries)
 
@@ -383,6 +404,8 @@ class MemoryStorage:
             raise Compacted(index)
         if offset >= len(self._entries):
             raise Unavailable(index)
+
+        # The entry at `index` stays as the new placeholder.
         self._bytes -= total_size(self._entries[1 : offset + 1])
         del self._entries[:offset]
 
@@ -394,8 +417,9 @@ class MemoryStorage:
         """
         if snapshot.index <= self._snapshot.index:
             raise SnapshotOutOfDate(snapshot.index)
+
         self._snapshot = snapshot
-        self._entries = [Entry(snapshot.term, snapshot.index, NORMAL, b"")]
+        self._entries = [Entry(term=snapshot.term, index=snapshot.index, kind=NORMAL, data=b"")]
         self._bytes = 0
 
 

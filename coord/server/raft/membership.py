@@ -24,8 +24,10 @@ def propose(core: Core, data: bytes) -> bool:
         ConfChange.decode(data)
     except ChangeRefused:
         return False
+
     if core.settings.validate_changes and not can_propose(core):
         return replication.append(core, NORMAL, b"")
+
     if not replication.append(core, CONF_CHANGE, data):
         return False
     core.pending_change = core.log.last_index
@@ -52,12 +54,14 @@ def set_config(core: Core, config: Config) -> ConfState:
     tracker.set_config(config, core.log.last_index)
     if core.role is not Role.LEADER:
         return config.to_state()
+
     # By default, a removed leader keeps leading without counting itself, because its followers have yet to commit the
     # removal.
     if core.id not in config.voters and core.settings.step_down_on_removal:
         roles.become_follower(core, core.term, 0)
         return config.to_state()
-    replication.commit(core)
+
+    replication.commit(core)  # the quorum may have become smaller
     core.broadcast_due = True
     reading.answer_confirmed(core)  # the members that had not responded may have been removed
     if core.transferee not in config.voters:

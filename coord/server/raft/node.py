@@ -92,22 +92,23 @@ class RaftNode:
         core = self._core
         peers = core.tracker.progress if core.role is Role.LEADER else {}
         return Status(
-            core.id,
-            core.term,
-            core.vote,
-            core.leader,
-            core.role,
-            core.log.committed,
-            core.log.applied,
-            core.log.last_index,
-            core.transferee,
-            core.tracker.config.to_state(),
-            peers,
+            id=core.id,
+            term=core.term,
+            vote=core.vote,
+            leader=core.leader,
+            role=core.role,
+            commit=core.log.committed,
+            applied=core.log.applied,
+            last_index=core.log.last_index,
+            transferee=core.transferee,
+            conf=core.tracker.config.to_state(),
+            peers=peers,
         )
 
     # --- input
 
     def tick(self) -> None:
+        """Advance the logical clock by one tick."""
         receiving.tick(self._core)
 
     def step(self, message: Message) -> None:
@@ -116,9 +117,10 @@ class RaftNode:
         Snapshots are also ignored while a batch of committed entries is awaiting `advance`, because its configuration
         changes must not be applied on top of the snapshot's membership. The leader will resend the snapshot.
         """
-        ready = self._current_ready
-        if message.kind is Kind.SNAP and (self._core.log.deferred_change or (ready is not None and ready.committed)):
-            return
+        if message.kind is Kind.SNAP:
+            ready = self._current_ready
+            if self._core.log.deferred_change or (ready is not None and ready.committed):
+                return
         receiving.receive(self._core, message)
 
     def propose(self, data: bytes, kind: int = NORMAL) -> bool:
@@ -147,12 +149,16 @@ class RaftNode:
         self._core.log.deferred_change = deferred
 
     def read_index(self, token: bytes) -> bool:
+        """Request a `ReadState` with this token. Return False if there is no known leader."""
         return reading.read(self._core, ReadRequest(self._core.id, token))
 
     def local_read_index(self) -> int:
+        """Return the read index if this member leads as the only voter and so needs no confirmation; otherwise -1."""
         core = self._core
         leads_alone = core.role is Role.LEADER and core.tracker.sole_voter == core.id
-        return core.log.committed if leads_alone and core.committed_in_term else -1
+        if leads_alone and core.committed_in_term:
+            return core.log.committed
+        return -1
 
     def transfer_leadership(self, to: int) -> None:
         """Transfer leadership to the voter `to`, or ask the leader to. The leader's own ID cancels a transfer."""
@@ -181,11 +187,15 @@ class RaftNode:
     # --- output
 
     def has_ready(self) -> bool:
+        """Return whether `ready` has work. Always False until the current batch is advanced."""
         if self._current_ready is not None:
             return False
-        core, log = self._core, self._core.log
+
+        core = self._core
+        log = core.log
         if log.unstable.entries or log.committed != self._last_commit:  # most common cases first
             return True
+
         self._build_messages()
         return bool(
             log.max_appliable_index() > log.applied
@@ -206,21 +216,26 @@ class RaftNode:
             InvariantBroken: If `advance` was not called for the previous batch.
         """
         invariant(self._current_ready is None, "ready was called before the previous batch was advanced")
-        core, log, last = self._core, self._core.log, self._last_hard_state
+        core = self._core
+        log = core.log
+        last = self._last_hard_state
         self._build_messages()
-        entries, snapshot = log.unstable.entries[:], log.unstable.snapshot
+
+        entries = log.unstable.entries[:]
+        committed = log.next_committed()
+        snapshot = log.unstable.snapshot
         vote_changed = core.term != last.term or core.vote != last.vote
+        must_sync = vote_changed or bool(entries) or snapshot is not None
+
+        # The arguments are positional, because this runs for every write. The first, `hard_state`, is set below.
         ready = self._current_ready = Ready(
-            None,
-            entries,
-            log.next_committed(),
-            core.read_states,
-            core.messages,
-            core.messages_after_sync,
-            snapshot,
-            vote_changed or bool(entries) or snapshot is not None,
+            None, entries, committed, core.read_states, core.messages, core.messages_after_sync, snapshot, must_sync
         )
-        core.read_states, core.messages, core.messages_after_sync = [], [], []
+        core.read_states = []
+        core.messages = []
+        core.messages_after_sync = []
+
+        # The hard state and the soft state are included only if they have changed.
         self._last_commit = log.committed
         if vote_changed or log.committed != last.commit:
             ready.hard_state = self._last_hard_state = HardState(core.term, core.vote, log.committed)
@@ -236,12 +251,14 @@ class RaftNode:
         """
         core = self._core
         self._build_messages()
-        messages, core.messages = core.messages, []
+        messages = core.messages
+        core.messages = []
         return messages
 
     def take_read_states(self) -> list[ReadState]:
         """Like `take_messages`, for confirmed reads. Their indexes are committed, so they need no local write."""
-        states, self._core.read_states = self._core.read_states, []
+        states = self._core.read_states
+        self._core.read_states = []
         return states
 
     def take_committed(self) -> list[Entry]:
@@ -250,7 +267,11 @@ class RaftNode:
         They count as applied immediately, so see `defer_changes`. The new commit index needs no `Ready` of its own; the
         next one includes it.
         """
-        log, ready, taken = self._core.log, self._current_ready, []
+        log = self._core.log
+        ready = self._current_ready
+        taken = []
+
+        # If the current batch has committed entries, they come first, and only `advance` hands them off.
         if log.committed > log.applied and (ready is None or not ready.committed):
             self._last_commit = log.committed
             while entries := log.next_committed():
@@ -259,6 +280,7 @@ class RaftNode:
         return taken
 
     def _hand_off(self, committed: list[Entry]) -> None:
+        """Count entries as applied, because they are now the caller's responsibility."""
         self._core.log.applied_to(committed[-1].index)
         replication.release_uncommitted(self._core, committed)
 
@@ -268,10 +290,13 @@ class RaftNode:
         Raises:
             InvariantBroken: If there is no current batch.
         """
-        ready, self._current_ready = self._current_ready, None
+        ready = self._current_ready
+        self._current_ready = None
         invariant(ready is not None, "advance was called without a batch")
         assert ready is not None
-        core, log = self._core, self._core.log
+
+        core = self._core
+        log = core.log
         if ready.snapshot is not None:
             log.unstable.snapshot_installed(ready.snapshot.index)
             log.applied_to(ready.snapshot.index)
@@ -280,6 +305,8 @@ class RaftNode:
             log.unstable.stable_to(last.index, last.term)
         if ready.committed:
             self._hand_off(ready.committed)
+
+        # Only now that they are durable do this member's own entries and its own vote count.
         if core.role is Role.LEADER:
             if ready.entries:
                 replication.acknowledge_self(core)

@@ -56,7 +56,9 @@ class PendingReads:
     @property
     def context(self) -> bytes:
         """The context for the next heartbeats: the latest round number, or empty if no round is pending."""
-        return self.rounds[-1].number.to_bytes(_CONTEXT_BYTES, "little") if self.rounds else b""
+        if not self.rounds:
+            return b""
+        return self.rounds[-1].number.to_bytes(_CONTEXT_BYTES, "little")
 
     def begin_round(self, index: int) -> None:
         """Start a round for the queued requests, with `index` as their read index."""
@@ -78,6 +80,7 @@ class PendingReads:
         """Pop and yield the rounds acknowledged by a quorum of `config`, counting the leader itself."""
         if not self.rounds:
             return
+
         self._responses[leader] = self._number
         number = quorum_index(config.voters, self._responses)
         while self.rounds and self.rounds[0].number <= number:

@@ -81,7 +81,7 @@ class Progress:
                 self.inflights.add(self.next - 1, size)
             self.paused = self.inflights.full
         elif count:
-            self.paused = True
+            self.paused = True  # a probe waits for its response
 
     def lacks_commit(self, committed: int) -> bool:
         """Return whether the member was sent committed entries, but not yet the commit index that covers them."""
@@ -115,6 +115,7 @@ class Progress:
                 return False
             self.next = max(min(rejected, hint + 1), self.match + 1)
             self.paused = False
+
         self._limit_sent_commit()
         return True
 
@@ -153,8 +154,12 @@ class Inflights:
     def free_to(self, index: int) -> None:
         """Free the acknowledged messages, up to `index`."""
         messages = self._messages
-        while messages and messages[0][0] <= index:
-            self.size -= messages.popleft()[1]
+        while messages:
+            last_index, size = messages[0]
+            if last_index > index:
+                break
+            messages.popleft()
+            self.size -= size
 
     def reset(self) -> None:
         """Remove all messages."""

@@ -17,6 +17,8 @@ def quorum_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
     if len(voters) == 1:
         (only,) = voters
         return indexes.get(only, 0)
+
+    # A majority has reached the median, or the lower of the two medians.
     reached = sorted([indexes.get(voter, 0) for voter in voters])
     return reached[(len(reached) - 1) // 2]
 
@@ -26,6 +28,9 @@ def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResul
     needed = len(voters) // 2 + 1
     granted = sum(votes.get(voter, False) for voter in voters)
     missing = sum(voter not in votes for voter in voters)
+
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.PENDING if granted + missing >= needed else VoteResult.LOST
+    if granted + missing >= needed:
+        return VoteResult.PENDING
+    return VoteResult.LOST

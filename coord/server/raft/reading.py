@@ -21,6 +21,7 @@ def read(core: Core, request: ReadRequest) -> bool:
         return True
     if not core.leader:
         return False
+
     # The message keeps the requester's ID so that the leader can respond to it directly.
     core.messages.append(Message(Kind.READ_INDEX, core.leader, request.sender, context=request.token))
     return True
@@ -32,14 +33,18 @@ def begin_round(core: Core) -> None:
     No read is served until an entry from the current term is committed, because until then the leader may not know
     everything that its predecessor acknowledged. Unlike in etcd, this also applies to a sole voter.
     """
-    reads, index = core.reads, core.log.committed
+    reads = core.reads
     if not reads.queued or not core.committed_in_term:
         return
+
+    index = core.log.committed
     if core.tracker.sole_voter == core.id:
-        requests, reads.queued = reads.queued, []
+        requests = reads.queued
+        reads.queued = []
         for request in requests:
             _answer(core, request, index)
         return
+
     reads.begin_round(index)
     send_heartbeats(core)
 
@@ -74,6 +79,7 @@ def on_response(core: Core, message: Message) -> None:
 
 
 def _answer(core: Core, request: ReadRequest, index: int) -> None:
+    """Give the read index to the member that requested it."""
     if request.sender == core.id:
         core.read_states.append(ReadState(request.token, index))
     else:

@@ -29,6 +29,7 @@ def receive(core: Core, message: Message) -> None:
         return
     if kind not in FORWARDED and not _accept_term(core, message):
         return
+
     handle = _HANDLERS[core.role].get(kind)
     if handle is not None:
         handle(core, message)
@@ -43,7 +44,9 @@ def _accept_term(core: Core, message: Message) -> bool:
     if message.term < core.term:
         _answer_earlier_term(core, message)
         return False
-    return message.term == core.term > 0 or _accept_later_term(core, message)
+    if message.term == core.term and core.term > 0:
+        return True
+    return _accept_later_term(core, message)
 
 
 def _accept_later_term(core: Core, message: Message) -> bool:
@@ -53,17 +56,17 @@ def _accept_later_term(core: Core, message: Message) -> bool:
     healthy leader.
     """
     kind = message.kind
-    if (
-        kind in (Kind.VOTE, Kind.PRE_VOTE)
-        and election.heard_leader_recently(core)
-        and not election.is_transfer(message)
-    ):
+    requests_vote = kind in (Kind.VOTE, Kind.PRE_VOTE)
+    if requests_vote and election.heard_leader_recently(core) and not election.is_transfer(message):
         return False
     if not message.term:
         return False
+
     if kind is Kind.PRE_VOTE or (kind is Kind.PRE_VOTE_RESP and not message.reject):
         return True  # the term has not started, and may never start
-    become_follower(core, message.term, message.sender if kind in _FROM_LEADER else 0)
+
+    leader = message.sender if kind in _FROM_LEADER else 0
+    become_follower(core, message.term, leader)
     return True
 
 
@@ -90,7 +93,9 @@ def propose(core: Core, kind: int, data: bytes) -> bool:
     """Append an entry to the leader's log. Return False if the proposal was dropped, as it is on non-leaders."""
     if core.role is not Role.LEADER or core.transferee or core.id not in core.tracker.progress:
         return False
-    return membership.propose(core, data) if kind == CONF_CHANGE else replication.append(core, kind, data)
+    if kind == CONF_CHANGE:
+        return membership.propose(core, data)
+    return replication.append(core, kind, data)
 
 
 def _on_read_index(core: Core, message: Message) -> None:
@@ -109,8 +114,8 @@ def follow(core: Core, message: Message) -> None:
     core.leaderless_ticks = 0
     if core.role is Role.FOLLOWER:
         # A sender outside the configuration may have falsely claimed to be the leader.
-        sole = core.leader == message.sender or core.leader not in core.tracker.progress
-        invariant(sole, "a term has two leaders", term=core.term, one=core.leader)
+        has_no_rival = core.leader == message.sender or core.leader not in core.tracker.progress
+        invariant(has_no_rival, "a term has two leaders", term=core.term, one=core.leader)
         core.leader = message.sender
         core.election_elapsed = 0
     else:
@@ -122,13 +127,17 @@ def on_append(core: Core, message: Message) -> None:
     """Append the leader's entries, or reject them with a hint if the preceding entry does not match."""
     follow(core, message)
     log = core.log
+
+    # Committed entries match the leader's, so it can continue after them.
     if message.index < log.committed:
         core.send(Kind.APP_RESP, message.sender, index=log.committed)
         return
+
     matched = log.accept(message.index, message.log_term, message.entries, message.commit)
     if matched is not None:
         core.send(Kind.APP_RESP, message.sender, index=matched)
         return
+
     hint, hint_term = log.find_conflict(min(message.index, log.last_index), message.log_term)
     core.send(Kind.APP_RESP, message.sender, index=message.index, reject=True, hint=hint, log_term=hint_term)
 
@@ -144,7 +153,8 @@ def on_snapshot(core: Core, message: Message) -> None:
     """Restore a snapshot, which the leader sends in place of compacted entries."""
     follow(core, message)
     restored = message.snapshot is not None and restore(core, message.snapshot)
-    core.send(Kind.APP_RESP, message.sender, index=core.log.last_index if restored else core.log.committed)
+    matched = core.log.last_index if restored else core.log.committed
+    core.send(Kind.APP_RESP, message.sender, index=matched)
 
 
 def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
@@ -157,9 +167,12 @@ def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
     config = Config.from_state(snapshot.conf)
     if snapshot.index <= log.committed or core.id not in config.members:
         return False
+
+    # If the log already has the snapshot's last entry, it is enough to commit it.
     if log.matches(snapshot.index, snapshot.term):
         log.commit_to(snapshot.index)
         return False
+
     log.restore(snapshot)
     core.tracker.progress = {}
     membership.set_config(core, config)
@@ -175,12 +188,14 @@ def on_append_response(core: Core, message: Message) -> None:
     if progress is None:
         return
     progress.recent_active = True
+
     if message.reject:
         _on_rejection(core, message, progress)
-    elif progress.acknowledge(message.index) or (
-        # Nothing new was acknowledged, but the response shows that the probed member's log matches.
-        progress.match == message.index and progress.state is ProgressState.PROBE
-    ):
+        return
+
+    # Even if nothing new was acknowledged, the response may show that a probed member's log matches.
+    advanced = progress.acknowledge(message.index)
+    if advanced or (progress.match == message.index and progress.state is ProgressState.PROBE):
         _resume(core, message.index, progress)
         replication.commit(core)
         replication.send_entries(core, message.sender, progress)
@@ -188,9 +203,11 @@ def on_append_response(core: Core, message: Message) -> None:
 
 
 def _on_rejection(core: Core, message: Message, progress: Progress) -> None:
+    """Move back to where the follower's log may match, and probe from there."""
     hint = message.hint
     if message.log_term > 0:
         hint, _ = core.log.find_conflict(hint, message.log_term)
+
     if progress.reject(message.index, hint):
         if progress.state is ProgressState.REPLICATE:
             progress.probe()
@@ -198,6 +215,7 @@ def _on_rejection(core: Core, message: Message, progress: Progress) -> None:
 
 
 def _resume(core: Core, index: int, progress: Progress) -> None:
+    """Start or continue pipelining entries to a follower that has acknowledged `index`."""
     if progress.state is ProgressState.PROBE:
         progress.replicate()
     elif progress.state is ProgressState.REPLICATE:
@@ -215,6 +233,7 @@ def on_heartbeat_response(core: Core, message: Message) -> None:
         return
     progress.recent_active = True
     progress.paused = False
+
     if progress.match < core.log.last_index or progress.state is ProgressState.PROBE:
         replication.send_append(core, message.sender, progress, allow_empty=True)
     if message.context:
@@ -236,8 +255,9 @@ def on_snapshot_status(core: Core, member: int, *, ok: bool) -> None:
     progress = core.tracker.progress.get(member)
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
         return
+
     if not ok:
-        progress.pending_snapshot = 0
+        progress.pending_snapshot = 0  # so that `probe` does not continue after it
     progress.probe()
     progress.paused = True
 
@@ -284,6 +304,7 @@ def tick(core: Core) -> None:
     if core.role is Role.LEADER:
         _tick_leader(core)
         return
+
     core.election_elapsed += 1
     core.leaderless_ticks += 1
     if core.promotable and core.election_elapsed >= core.election_timeout:
@@ -292,9 +313,11 @@ def tick(core: Core) -> None:
 
 
 def _tick_leader(core: Core) -> None:
+    """Check the quorum once per election timeout, and send heartbeats once per heartbeat interval."""
     settings = core.settings
     core.heartbeat_elapsed += 1
     core.election_elapsed += 1
+
     if core.election_elapsed >= settings.election_tick:
         core.election_elapsed = 0
         core.transferee = 0  # abort the transfer after an election timeout
@@ -302,6 +325,7 @@ def _tick_leader(core: Core) -> None:
             check_quorum(core)
             if core.role is not Role.LEADER:
                 return
+
     if core.heartbeat_elapsed >= settings.heartbeat_tick:
         core.heartbeat_elapsed = 0
         reading.send_heartbeats(core)
@@ -311,6 +335,7 @@ def check_quorum(core: Core) -> None:
     """Step down unless a quorum has responded since the last check."""
     if not core.tracker.quorum_active():
         become_follower(core, core.term, 0)
+
     for member, progress in core.tracker.progress.items():
         if member != core.id:
             progress.recent_active = False

@@ -24,6 +24,7 @@ def append(core: Core, kind: int, data: bytes) -> bool:
         if size and core.uncommitted_size and core.uncommitted_size + size > limit:
             return False
         core.uncommitted_size += size
+
     unstable = core.log.unstable
     entries = unstable.entries
     entries.append(Entry(core.term, unstable.offset + len(entries), kind, data))
@@ -59,7 +60,8 @@ def send_append(core: Core, member: int, progress: Progress, *, allow_empty: boo
     """Send a follower one append, or a snapshot if it needs one. Return False if nothing was sent."""
     if progress.blocked:
         return False
-    log, settings = core.log, core.settings
+
+    log = core.log
     previous = progress.next - 1
     entries: list[Entry] = []
     try:
@@ -67,11 +69,12 @@ def send_append(core: Core, member: int, progress: Progress, *, allow_empty: boo
         # Send an empty append even if the window is full. If all inflight messages were lost, nothing else would
         # trigger a response.
         if progress.state is not ProgressState.REPLICATE or not progress.inflights.full:
-            entries = log.entries(progress.next, log.last_index + 1, settings.max_message_size)
+            entries = log.entries(progress.next, log.last_index + 1, core.settings.max_message_size)
     except RaftError:  # the required entries have been compacted into a snapshot
         return _send_snapshot(core, member, progress)
     if not entries and not allow_empty:
         return False
+
     commit = log.committed
     core.send(Kind.APP, member, index=previous, log_term=previous_term, entries=entries, commit=commit)
     progress.sent(len(entries), total_size(entries))
@@ -80,13 +83,16 @@ def send_append(core: Core, member: int, progress: Progress, *, allow_empty: boo
 
 
 def _send_snapshot(core: Core, member: int, progress: Progress) -> bool:
+    """Offer a snapshot to a follower that has responded recently. Return False if nothing was sent."""
     if not progress.recent_active:
         return False
+
     try:
         snapshot = core.log.snapshot()
     except SnapshotUnavailable:
         return False
     invariant(snapshot.index > 0, "the log is compacted and there is no snapshot", member=member)
+
     progress.snapshot(snapshot.index)
     core.send(Kind.SNAP, member, snapshot=snapshot)
     return True

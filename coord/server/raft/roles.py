@@ -54,12 +54,15 @@ def become_leader(core: Core) -> None:
     core.leader = core.id
     core.leaderless_ticks = 0
     core.role = Role.LEADER
+
     core.pending_change = core.log.last_index
     core.term_start = core.log.last_index + 1
+
     own = core.tracker.progress[core.id]
     own.state = ProgressState.REPLICATE
     own.recent_active = True
     own.match = core.log.stable_index
+
     replication.append(core, NORMAL, b"")
 
 
@@ -73,10 +76,12 @@ def _reset(core: Core, term: int) -> None:
     if core.term != term:
         core.term = term
         core.vote = 0
+
     core.leader = 0
     core.election_elapsed = 0
     core.heartbeat_elapsed = 0
     reset_election_timeout(core)
+
     core.transferee = 0
     core.pending_change = 0
     core.uncommitted_size = 0

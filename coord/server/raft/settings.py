@@ -50,20 +50,17 @@ class Settings:
         Raises:
             ValueError: If a setting is out of range or conflicts with another.
         """
-        problems = {
-            "id must be positive": self.id <= 0,
-            "heartbeat_tick must be positive": self.heartbeat_tick <= 0,
-            "election_tick must be greater than heartbeat_tick": self.election_tick <= self.heartbeat_tick,
-            "max_message_size must be positive": self.max_message_size <= 0,
-            "max_inflight_messages must be positive": self.max_inflight_messages <= 0,
-            "max_inflight_size must be 0 or at least max_message_size": 0
-            < self.max_inflight_size
-            < self.max_message_size,
-            "sizes and applied must not be negative": min(
-                self.max_committed_size, self.max_uncommitted_size, self.max_inflight_size, self.applied
-            )
-            < 0,
-        }
-        for problem, present in problems.items():
-            if present:
-                raise ValueError(problem)
+        if self.id <= 0:
+            raise ValueError("id must be positive")
+        if self.heartbeat_tick <= 0:
+            raise ValueError("heartbeat_tick must be positive")
+        if self.election_tick <= self.heartbeat_tick:
+            raise ValueError("election_tick must be greater than heartbeat_tick")
+        if self.max_message_size <= 0:
+            raise ValueError("max_message_size must be positive")
+        if self.max_inflight_messages <= 0:
+            raise ValueError("max_inflight_messages must be positive")
+        if 0 < self.max_inflight_size < self.max_message_size:
+            raise ValueError("max_inflight_size must be 0 or at least max_message_size")
+        if min(self.max_committed_size, self.max_uncommitted_size, self.max_inflight_size, self.applied) < 0:
+            raise ValueError("sizes and applied must not be negative")

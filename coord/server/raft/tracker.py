@@ -37,6 +37,7 @@ class Tracker:
             member: known.get(member) or self._new_progress(max(last_index, 1), recent_active=True)
             for member in sorted(config.members)
         }
+
         self.sole_voter = min(config.voters) if len(config.voters) == 1 else 0
         self.sole_member = self.sole_voter if len(self.progress) == 1 else 0
 

@@ -26,10 +26,15 @@ def accepts(core: Core, message: Message) -> bool:
     """Return whether to accept `message` from a sender outside the configuration."""
     if message.to != core.id or message.sender in (0, core.id) or message.term > core.term + _MAX_TERM_STEP:
         return False
-    if message.sender != core.leader and core.leaderless_ticks < _LEADERLESS_TIMEOUTS * core.settings.election_tick:
+
+    # A sender that this member already follows stays accepted.
+    leaderless = core.leaderless_ticks >= _LEADERLESS_TIMEOUTS * core.settings.election_tick
+    if message.sender != core.leader and not leaderless:
         return False
     if message.kind in (Kind.VOTE, Kind.PRE_VOTE):
         return True
+
+    # All other messages must come from a leader, and a term has only one.
     if message.term == core.term and core.leader not in (0, message.sender):
         return False
     match message.kind:
