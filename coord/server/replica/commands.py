@@ -45,7 +45,7 @@ _TAGS = {field.name: varint(field.number << 3 | 2) for field in Envelope.DESCRIP
 
 _HEADER_TAG = 3  # the header field of etcd's request: a two-byte tag and a one-byte length
 _MARGIN = 128  # requests this far below the limit need not be measured exactly
-_SUFFIX = (1 << 48) - 1
+_SUFFIX = (1 << 48) - 1  # the bits of a request ID that hold the time and the counter
 
 
 class UnreadableEntry(Exception):
@@ -82,14 +82,18 @@ def encode(
     With `only_in_term`, the command is rejected unless its entry belongs to that term.
     """
     envelope = Envelope()  # passing the fields to the constructor takes more than twice as long
-    envelope.version, envelope.request_id, envelope.member_id = VERSION, request_id, member_id
+    envelope.version = VERSION
+    envelope.request_id = request_id
+    envelope.member_id = member_id
     if user:
         envelope.user = user
         envelope.auth_revision = auth_revision
     if only_in_term:
         envelope.only_in_term = only_in_term
+
+    # Append the command as an encoded field. Copying it into the envelope would decode and encode it again.
     ((field, message),) = body.items()
-    command = message.SerializeToString()  # copying it into the envelope would decode and encode it again
+    command = message.SerializeToString()
     return b"".join((envelope.SerializeToString(), _TAGS[field], varint(len(command)), command))
 
 
@@ -98,6 +102,7 @@ def encode_change(request_id: int, member_id: int, change: MembershipChange) -> 
     kind = _CHANGE_KINDS.get(change.kind, ChangeKind.UPDATE)
     if change.kind == MembershipChange.ADD:
         kind = ChangeKind.ADD_LEARNER if change.member.isLearner else ChangeKind.ADD_VOTER
+
     version = _CHANGE_VERSION if change.kind in CHANGE_VERSIONS else VERSION
     envelope = Envelope(version=version, request_id=request_id, member_id=member_id, membership_change=change)
     return ConfChange(kind, change.member.ID, envelope.SerializeToString()).encode()
@@ -118,6 +123,7 @@ def decode(data: bytes) -> Envelope:
         envelope = Envelope.FromString(data)
     except DecodeError as error:
         raise UnreadableEntry(f"log entry of {len(data)} bytes is not an envelope: {error}") from error
+
     if not VERSION <= envelope.version <= MAX_VERSION:
         raise UnreadableEntry(
             f"log entry has format version {envelope.version}, but the highest supported is {MAX_VERSION}: "
@@ -148,8 +154,10 @@ def etcd_size(envelope: Envelope, request_id: int) -> int:
     """Return the size of etcd's InternalRaftRequest for the same request."""
     field = envelope.WhichOneof("body")
     invariant(field is not None, "the envelope has no body")
-    body: int = getattr(envelope, str(field)).ByteSize()
-    header = 1 + len(varint(request_id))
+    body_size: int = getattr(envelope, str(field)).ByteSize()
+
+    # Each field begins with a tag of one byte. The user's name is also preceded by its length.
+    header_size = 1 + len(varint(request_id))
     if envelope.user:
-        header += 2 + len(envelope.user.encode()) + 1 + len(varint(envelope.auth_revision))
-    return 1 + len(varint(body)) + body + _HEADER_TAG + header
+        header_size += 2 + len(envelope.user.encode()) + 1 + len(varint(envelope.auth_revision))
+    return 1 + len(varint(body_size)) + body_size + _HEADER_TAG + header_size

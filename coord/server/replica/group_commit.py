@@ -49,9 +49,10 @@ class GroupCommit:
         self._loop = loop
         self._on_timeout = on_timeout
         self._cpu_time = cpu_time
+
         self._cpu_time_before = 0.0
-        self._delays = 0
-        self._expected = 0
+        self._delays = 0  # how often the next write has been delayed
+        self._expected = 0  # the number of queued proposals at which it may start
         self._timer: asyncio.TimerHandle | None = None
 
     def write_finished(self, outstanding: int) -> None:
@@ -60,10 +61,12 @@ class GroupCommit:
         This is also called for writes of other members' proposals. Those do not restart a running delay; otherwise a
         member that receives them every few milliseconds would hold back its own proposals until their clients time out.
         """
-        if self._delays < MAX_DELAYS:
-            self._expected = outstanding if outstanding >= MIN_SIBLINGS else 0
-            if self._expected and self._timer is None:
-                self._delay()
+        if self._delays >= MAX_DELAYS:
+            return
+
+        self._expected = outstanding if outstanding >= MIN_SIBLINGS else 0
+        if self._expected and self._timer is None:
+            self._delay()
 
     def is_complete(self, queued: int) -> bool:
         """Return whether the next write may start with this many queued proposals."""
@@ -85,6 +88,7 @@ class GroupCommit:
         self._timer = self._loop.call_later(DELAY_SECONDS, self._delay_ended)
 
     def _delay_ended(self) -> None:
+        """Extend the delay if the loop was busy during it. Otherwise let the write start."""
         self._delays += 1
         if self._delays < MAX_DELAYS and self._cpu_time() - self._cpu_time_before >= BUSY_SECONDS:
             self._delay()

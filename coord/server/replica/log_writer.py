@@ -1,4 +1,8 @@
-"""Writes the write-ahead log on a worker thread, on behalf of the event loop."""
+"""Writes the write-ahead log on a worker thread, on behalf of the event loop.
+
+A write becomes durable in `WalWriter.persist`. Its worker calls `Wal.write` in `storage/wal/log.py`, which appends one
+frame and syncs it (fdatasync). Only then does Raft count this member's copy of the entries towards a commit.
+"""
 
 from __future__ import annotations
 
@@ -82,8 +86,10 @@ class WalWriter:
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
         """Write and sync the batch on the worker. A failure is fatal, and `done` is never called."""
         if not ready.must_sync:
+            # Only the commit index has changed, which is safe to lose.
             self._commit = ready.hard_state or self._commit
             return True
+
         if ready.snapshot is not None:
             self.bytes_since_snapshot = 0
         self.bytes_since_snapshot += total_size(ready.entries)
@@ -92,13 +98,14 @@ class WalWriter:
 
         def write() -> None:
             started = time.perf_counter()
-            self._wal.write(batch)
+            self._wal.write(batch)  # returns after the fdatasync: the batch is now durable
             self._metrics.fsync_seconds.observe(time.perf_counter() - started)
 
         def written(_: None, error: BaseException | None) -> None:
             if error is not None:
                 self._fatal(error)
                 return
+
             done()
             if self._wal.needs_preallocation and not self._wal.low_space:
                 self.maintain()

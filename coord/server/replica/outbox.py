@@ -47,19 +47,24 @@ class Outbox:
         for message in messages:
             delay = False
             if message.kind is Kind.APP:
+                # This append supersedes a delayed one. If it has no entries, it carries only the commit index.
                 self._delayed.get(Kind.APP, {}).pop(message.to, None)
                 delay = not message.entries and self._active_until.get(message.to, 0) <= self._loop.time()
             elif message.kind is Kind.HEARTBEAT and message.context:
+                # A heartbeat with a context confirms reads.
                 quorum = quorum or self._fastest_quorum()
                 delay = message.to not in quorum
+
             if delay:
                 self._delay(message)
             else:
                 immediate.append(message)
+
         if immediate:
             self._send(immediate)
 
     def _delay(self, message: Message) -> None:
+        """Hold a message until the timer of its kind fires. It replaces an earlier one to the same recipient."""
         if message.kind not in self._delayed:
             self._delayed[message.kind] = {}
             self._loop.call_later(DELAY_SECONDS[message.kind], self._flush, message.kind)

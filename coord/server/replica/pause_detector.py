@@ -37,9 +37,11 @@ class PauseDetector:
 
     def now(self) -> float:
         """Return the current time, first extending leases if the loop was paused since the last call."""
-        now, last = self._clock(), self._last
+        now = self._clock()
+        last = self._last
         if last is None:
             return now
+
         self._last = now
         pause = now - last - TICK_SECONDS
         if pause > PAUSE_SECONDS:
