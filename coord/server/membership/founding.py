@@ -52,19 +52,19 @@ def describe(stored: Newcomer, config: ServerConfig, random: Random) -> Newcomer
     The stored ID is kept only together with a founding record, under which the other founders may have begun. Any other
     directory gets a new one, because it may be a disk image of a machine that has since voted under the stored ID.
     """
-    founders = config.members().values() if config.may_found and not stored.alone else ()
+    founders = []
+    if config.may_found and not stored.alone:
+        founders = sorted(map(address_of, config.members().values()))
+    member_id = stored.member.ID if stored.founding.members else new_member_id(random)
+
     return Newcomer(
-        member=Member(
-            ID=stored.member.ID if stored.founding.members else new_member_id(random),
-            name=config.name,
-            peerURLs=sorted(config.initial_advertise_peer_urls),
-        ),
+        member=Member(ID=member_id, name=config.name, peerURLs=sorted(config.initial_advertise_peer_urls)),
         digest=stored.digest,
         min_revision=stored.min_revision,
         founding=stored.founding,
         alone=stored.alone,
         token=config.initial_cluster_token,
-        founders=sorted(map(address_of, founders)),
+        founders=founders,
         join=config.may_join,
     )
 
@@ -85,22 +85,28 @@ def next_record(own: Newcomer, others: Mapping[str, Newcomer | None], now: float
             f"no response from {', '.join(missing)}. A cluster is founded only when all its members are running; "
             "if a machine is gone for good, remove it from --initial-cluster on the others"
         )
+
     founders = [own]
     for address, other in others.items():
         assert other is not None
         if problem := _disagreement(address, other, founders):
             raise Waiting(f"{address} {problem}")
         founders.append(other)
-    founders.sort(key=lambda each: each.member.ID)
-    wanted, written = _record(founders, now), founders[0].founding
+
+    # The founder with the lowest ID writes the record. It stays valid while it describes the same founders and data.
+    founders.sort(key=lambda founder: founder.member.ID)
+    writer = founders[0]
+    wanted = _record(founders, now)
+    written = writer.founding
     if (written.token, written.members, written.digest) == (wanted.token, wanted.members, wanted.digest):
         return written
-    if founders[0] is own:
+    if writer is own:
         return wanted
     raise Waiting("the members have not agreed on the founding yet")
 
 
 def _disagreement(address: str, other: Newcomer, founders: list[Newcomer]) -> str:
+    """Return why `other` cannot found a cluster with `founders`, the first of which is this one, or an empty string."""
     own = founders[0]
     if not other.founders:
         return "waits for a running cluster: it has --join or --initial-cluster-state=existing"
@@ -110,24 +116,29 @@ def _disagreement(address: str, other: Newcomer, founders: list[Newcomer]) -> st
         return "has a different --initial-cluster-token"
     if address_of(other.member.peerURLs) != address:
         return f"leads to the server that advertises {address_of(other.member.peerURLs)}"
-    if any(other.member.ID == each.member.ID for each in founders):
+    if any(other.member.ID == founder.member.ID for founder in founders):
         return "has a copy of another member's data directory; give it an empty one"
-    if other.digest and any(each.digest not in (b"", other.digest) for each in founders):
+    if other.digest and any(founder.digest not in (b"", other.digest) for founder in founders):
         return "was restored from a different snapshot than another member; keep one, and move the other aside"
     return ""
 
 
 def _record(founders: list[Newcomer], now: float) -> Founding:
-    digest = max(each.digest for each in founders)
-    # The clock makes the revision exceed those of the old cluster, even if an old snapshot is restored twice.
-    revision = max(int(now * 1_000_000), *(each.min_revision for each in founders)) if digest else 0
-    members = [each.member for each in founders]
+    """Return a new founding record for these founders."""
+    digest = max(founder.digest for founder in founders)  # of the restored snapshot; empty if no founder has one
+    revision = 0
+    if digest:
+        # The clock makes the revision exceed those of the old cluster, even if an old snapshot is restored twice.
+        revision = max(int(now * 1_000_000), *(founder.min_revision for founder in founders))
+
+    members = [founder.member for founder in founders]
     return Founding(token=founders[0].token, members=members, digest=digest, revision=revision)
 
 
 def founded(own: Newcomer, record: Founding) -> Membership:
     """Return the membership of a founder under `record`."""
-    cluster_id = int.from_bytes(sha256(record.SerializeToString(deterministic=True)).digest()[:8], "big")
+    record_hash = sha256(record.SerializeToString(deterministic=True)).digest()
+    cluster_id = int.from_bytes(record_hash[:8], "big")
     identity = MemberIdentity(cluster_id, own.member.ID)
     return Membership(identity, record.members, record, has_state=own.digest == record.digest)
 
