@@ -49,7 +49,8 @@ def tree_parts(state: DatabaseReader | MemoryBackend) -> Iterator[bytes]:
         size += len(page)
         if size >= PART_BYTES:
             yield b"".join(pages)
-            pages, size = [], 0
+            pages = []
+            size = 0
     yield b"".join(pages)
 
 
@@ -65,15 +66,17 @@ def _buckets(state: DatabaseReader | MemoryBackend) -> list[tuple[bytes, Iterabl
         APPLIED_TERM: term.to_bytes(8, "big"),
         **{name: stored for name in COMPACTIONS if (stored := state.get(Bucket.META, name))},
     }
-    found: dict[bytes, Iterable[Pair]] = {each.value.encode(): state.scan(each) for each in COPIED}
-    found[b"cluster"] = [(b"clusterVersion", STORAGE_VERSION.encode())]
-    found[b"members"] = sorted((f"{member.ID:x}".encode(), _member_document(member)) for member in members)
-    found[b"members_removed"] = ()
-    found[b"meta"] = sorted(meta.items())
-    return sorted(found.items())
+
+    buckets: dict[bytes, Iterable[Pair]] = {bucket.value.encode(): state.scan(bucket) for bucket in COPIED}
+    buckets[b"cluster"] = [(b"clusterVersion", STORAGE_VERSION.encode())]
+    buckets[b"members"] = sorted((f"{member.ID:x}".encode(), _member_document(member)) for member in members)
+    buckets[b"members_removed"] = ()
+    buckets[b"meta"] = sorted(meta.items())
+    return sorted(buckets.items())
 
 
 def _member_document(member: Member) -> bytes:
+    """Return a member as the JSON that etcd stores."""
     document = {"id": member.ID, "peerURLs": list(member.peerURLs), "name": member.name}
     if member.isLearner:
         document["isLearner"] = True
@@ -100,14 +103,16 @@ def open_backup(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Databa
 
 
 def _check_hash(data: bbolt.FileBytes) -> None:
+    """Raise `BackupRefused` unless the file ends with the SHA-256 of everything before it."""
     length = len(data) - sha256().digest_size
     if length % 512:  # page sizes are a multiple of this
         raise BackupRefused("snapshot missing hash but --skip-hash-check=false")
-    found = sha256()
-    for at in range(0, length, PART_BYTES):
-        found.update(data[at : min(at + PART_BYTES, length)])
-    if found.digest() != data[length:]:
-        raise BackupRefused(f"expected sha256 {data[length:].hex()}, got {found.hexdigest()}")
+
+    computed = sha256()
+    for offset in range(0, length, PART_BYTES):
+        computed.update(data[offset : min(offset + PART_BYTES, length)])
+    if computed.digest() != data[length:]:
+        raise BackupRefused(f"expected sha256 {data[length:].hex()}, got {computed.hexdigest()}")
 
 
 def check_records(database: bbolt.Database, on_record: Callable[[], None] = lambda: None) -> None:
@@ -118,6 +123,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
     """
     if not {b"key", b"meta"} <= set(database.buckets):
         raise bbolt.DamagedFile("this is not an etcd snapshot")
+
     copied = {bucket.value.encode(): bucket for bucket in COPIED}
     rest = MemoryBackend()  # everything except the keys, which may not fit in memory
     for name in database.buckets:
@@ -127,6 +133,8 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
                 raise bbolt.DamagedFile(f"the snapshot has an invalid record: {key[:32]!r} in bucket {name[:32]!r}")
             if name != b"key" and name in copied:
                 rest.put(copied[name], key, value)
+
+    # Load the rest as a server would. The IDs, the term and the time do not matter for that.
     try:
         StateMachine(rest, cluster_id=0, member_id=0, term=int, now=time.monotonic).restore()
     except Exception as error:  # each part of the state has its own decoder, and none of them validates its input
@@ -142,11 +150,15 @@ def _is_valid_record(bucket: bytes, key: bytes, value: bytes) -> bool:
 
 
 def _is_valid_change(revision: bytes, record: bytes) -> bool:
-    """The store decodes records by hand, so they must use exactly the encoding that the store and etcd write."""
+    """Return whether a record of the key bucket is a well-formed put or deletion.
+
+    The store decodes records by hand, so they must use exactly the encoding that the store and etcd write.
+    """
     if not _REVISION_KEY.fullmatch(revision):
         return False
     if not record:  # from ``etcdutl snapshot restore --bump-revision``
         return True
+
     try:
         change = KeyValue.FromString(record)
     except DecodeError:
@@ -154,6 +166,7 @@ def _is_valid_change(revision: bytes, record: bytes) -> bool:
     change.DiscardUnknownFields()
     if not change.key or change.SerializeToString() != record:
         return False
+
     is_put = change.version > 0 and 0 < change.create_revision <= change.mod_revision == main_revision(revision)
     return is_put or is_tombstone(revision)
 
@@ -186,6 +199,7 @@ def read_status(database: bbolt.Database) -> BackupStatus:
     import google_crc32c
 
     check_records(database)
+
     crc = revision = 0
     keys: set[bytes] = set()
     for bucket in database.buckets:
@@ -194,6 +208,10 @@ def read_status(database: bbolt.Database) -> BackupStatus:
             crc = google_crc32c.extend(crc, key + value)
             if bucket == b"key":
                 revision = main_revision(key)
-                (keys.discard if is_tombstone(key) else keys.add)(record_key(value))
+                if is_tombstone(key):
+                    keys.discard(record_key(value))
+                else:
+                    keys.add(record_key(value))
+
     version = dict(database.scan(b"meta")).get(b"storageVersion", b"").decode(errors="replace")
-    return BackupStatus(crc, revision, len(keys), database.size, version)
+    return BackupStatus(hash=crc, revision=revision, keys=len(keys), size=database.size, version=version)

@@ -45,37 +45,44 @@ class Position:
 def state_parts(reader: DatabaseReader, after: Position) -> Iterator[tuple[StateResponse, Position]]:
     """Yield the parts after a position, each with its end position. Reads from disk."""
     position = after
-    for number in range(after.bucket, len(_BUCKETS)):
-        start = position.key + b"\0" if number == position.bucket and position.key else b""
-        for part in _bucket_parts(reader, _BUCKETS[number], start):
-            position = _numbered(part, position, number, part.keys[-1])
+    for bucket_index in range(after.bucket, len(_BUCKETS)):
+        start = b""
+        if bucket_index == position.bucket and position.key:
+            start = position.key + b"\0"  # the smallest key after the last one that was sent
+        for part in _bucket_parts(reader, _BUCKETS[bucket_index], start):
+            position = _numbered(part, position, bucket_index, part.keys[-1])
             yield part, position
+
     index, term = reader.applied
     last = StateResponse(index=index, term=term)
     yield last, _numbered(last, position, len(_BUCKETS), b"")
 
 
 def _bucket_parts(reader: DatabaseReader, bucket: Bucket, start: bytes) -> Iterator[StateResponse]:
-    part, size = StateResponse(bucket=bucket.value), 0
+    """Yield the records of a bucket from the key `start`, in parts of about `PART_BYTES`."""
+    part = StateResponse(bucket=bucket.value)
+    size = 0
     for key, value in reader.scan(bucket, start):
         part.keys.append(key)
         part.values.append(value)
         size += len(key) + len(value)
         if size >= PART_BYTES:
             yield part
-            part, size = StateResponse(bucket=bucket.value), 0
+            part = StateResponse(bucket=bucket.value)
+            size = 0
     if size:
         yield part
 
 
 def _numbered(part: StateResponse, previous: Position, bucket: int, key: bytes) -> Position:
     """Set a part's number and checksum, and return its end position."""
-    part.number, part.checksum = previous.number + 1, checksum(part, previous.checksum)
-    return Position(part.number, part.checksum, bucket, key)
+    part.number = previous.number + 1
+    part.checksum = checksum(part, previous.checksum)
+    return Position(number=part.number, checksum=part.checksum, bucket=bucket, key=key)
 
 
 def checksum(part: StateResponse, previous: int) -> int:
     """Extend the running checksum `previous` with this part."""
     head = f"{part.bucket} {part.index} {part.term}".encode()
-    lengths = array("Q", [len(each) for each in (*part.keys, *part.values)]).tobytes()
+    lengths = array("Q", [len(field) for field in (*part.keys, *part.values)]).tobytes()
     return zlib.crc32(b"".join((head, lengths, *part.keys, *part.values)), previous)

@@ -73,6 +73,7 @@ class SnapshotReceiver:
                 _log.warning("could not save the received part of the snapshot", error=str(error))
 
     async def _fetch(self, offer: Message) -> None:
+        """Receive and install a snapshot. The received parts are kept only if the transfer can be resumed."""
         incoming = self._incoming
         try:
             await run_in_thread(incoming.open)
@@ -89,18 +90,24 @@ class SnapshotReceiver:
             return
         except (PartRefused, StorageError, OSError, ValueError) as error:
             _log.warning("could not receive the snapshot; the leader will offer it again", error=str(error))
+
         await run_in_thread(incoming.discard)
 
     async def _receive(self, member: int) -> bool:
-        incoming, sender = self._incoming, f"{member:x}"
+        """Fetch the remaining parts from `member`. Return whether the snapshot is complete."""
+        incoming = self._incoming
+        sender = f"{member:x}"
         _log.info("this member is too far behind; fetching a snapshot", member=sender, received=incoming.amount)
+
         clock = asyncio.get_running_loop().time
-        log_at, complete = clock() + PROGRESS_LOG_SECONDS, False
+        log_at = clock() + PROGRESS_LOG_SECONDS
+        complete = False
         async for part in self._request_parts(member, incoming.request()):
             complete = await run_in_thread(incoming.add, part)
             if clock() > log_at:
                 log_at = clock() + PROGRESS_LOG_SECONDS
                 _log.info("fetching the snapshot", member=sender, received=incoming.amount)
+
         if complete:
             _log.info("received the snapshot", member=sender, received=incoming.amount)
         return complete
@@ -153,12 +160,15 @@ class IncomingSnapshot:
         if self.is_open:
             return
         self._open_backend()
-        kept = self.backend.get(Bucket.META, _RECEIVED)
-        if kept is None:
+
+        progress = self.backend.get(Bucket.META, _RECEIVED)
+        if progress is None:
             self._restart()
         else:
-            self._bytes, self._parts, self._checksum = (int.from_bytes(kept[at : at + 8], "big") for at in (0, 8, 16))
-            self._snapshot = kept[24:]
+            self._bytes = int.from_bytes(progress[0:8], "big")
+            self._parts = int.from_bytes(progress[8:16], "big")
+            self._checksum = int.from_bytes(progress[16:24], "big")
+            self._snapshot = progress[24:]
 
     def _open_backend(self) -> None:
         self._files.mkdir(self._path)
@@ -167,6 +177,7 @@ class IncomingSnapshot:
         self.is_open = True
 
     def _restart(self) -> None:
+        """Start again with an empty database that has this member's identity."""
         self.discard()
         self._open_backend()
         self.backend.put(Bucket.META, IDENTITY, self._identity)
@@ -187,24 +198,31 @@ class IncomingSnapshot:
                 _log.info("the sender has a newer snapshot; starting the transfer again")
                 self._restart()
             self._snapshot = part.snapshot
-        found = checksum(part, self._checksum)
-        if (part.snapshot, part.number, part.checksum) != (self._snapshot, self._parts + 1, found):
+
+        computed = checksum(part, self._checksum)
+        if (part.snapshot, part.number, part.checksum) != (self._snapshot, self._parts + 1, computed):
             raise PartRefused(f"part {part.number} of the snapshot is damaged or does not follow part {self._parts}")
-        self._parts, self._checksum, self._total = part.number, found, part.total
+
+        self._parts = part.number
+        self._checksum = computed
+        self._total = part.total
         return self._store(part)
 
     def _store(self, part: StateResponse) -> bool:
+        """Write a verified part. Return True if it was the last one, which has only the log position."""
         backend = self.backend
         if part.index:
             backend.delete(Bucket.META, _RECEIVED)
             backend.seal(part.index, part.term)
             backend.flush()
             return True
+
         bucket = Bucket(part.bucket)
         for key, value in zip(part.keys, part.values, strict=True):
             if bucket is not Bucket.META or key not in _NOT_COPIED:
                 backend.put(bucket, key, value)
                 self._bytes += len(key) + len(value)
+
         if backend.pending_bytes > _FLUSH_BYTES:
             self._flush()
         return False
@@ -212,7 +230,8 @@ class IncomingSnapshot:
     def _flush(self) -> None:
         """Write the received parts and the progress in one transaction."""
         numbers = (self._bytes, self._parts, self._checksum)
-        self.backend.put(Bucket.META, _RECEIVED, b"".join(each.to_bytes(8, "big") for each in numbers) + self._snapshot)
+        progress = b"".join(number.to_bytes(8, "big") for number in numbers) + self._snapshot
+        self.backend.put(Bucket.META, _RECEIVED, progress)
         self.backend.seal(*self.backend.applied)
         self.backend.flush()
 
@@ -222,11 +241,14 @@ class IncomingSnapshot:
         Raises:
             StorageError: If the received parts cannot be written.
         """
-        if self.is_open:
-            self.is_open = False
-            with contextlib.closing(self.backend):
-                if not self.backend.applied[0] and self._parts:
-                    self._flush()
+        if not self.is_open:
+            return
+
+        self.is_open = False
+        with contextlib.closing(self.backend):
+            applied_index, _ = self.backend.applied  # 0 until the last part has arrived
+            if not applied_index and self._parts:
+                self._flush()
 
     def discard(self) -> None:
         """Close and delete the snapshot."""
