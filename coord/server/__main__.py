@@ -34,12 +34,14 @@ def run(argv: Sequence[str] | None = None) -> int:
         from coord.server.run import proxy as command
 
         return command.run(words[0], words[1:])
+
     if {"-h", "--help", "-help"} & set(words):
         sys.stdout.write(flags.usage())
         return 0
     if {"--version", "-version"} & set(words):
         sys.stdout.write(_versions())
         return 0
+
     try:
         config = configure(words, os.environ)
     except flags.FlagError as error:
@@ -51,6 +53,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         logs.logger(logs.ROOT).error("failed to verify flags", error=str(error))
         logs.release(handlers)
         return 1
+
     # Imported here, because --version and invalid flags do not need the server.
     from coord.server.run.process import serve
 
@@ -67,13 +70,15 @@ def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
     given, rest = flags.split(words)
     if rest:
         raise ConfigError(f"'{rest[0]}' is not a valid flag")
+
     path = given.pop(_CONFIG_FILE, "") or environ.get(variable(_CONFIG_FILE), "")
     if path:
         warnings = ["loaded settings from a file; other flags are ignored"]
-        found = from_file(path, warnings.append)
-        return flags.build(found, warnings)
-    found, warnings = from_environment(given, environ)
-    return flags.build({**found, **given}, warnings)
+        file_settings = from_file(path, warnings.append)
+        return flags.build(file_settings, warnings)
+
+    environment_settings, warnings = from_environment(given, environ)
+    return flags.build({**environment_settings, **given}, warnings)
 
 
 def _versions() -> str:
