@@ -1,23 +1,34 @@
 """The Raft consensus algorithm, implemented as a pure state machine.
 
 The package uses no clock, disk, network, threads or built-in randomness. It takes ticks, proposals and messages as
-input and returns work as `Ready` batches. `node.RaftNode` is the entry point; the other modules, from the lowest layer
-up, are:
+input and returns work as `Ready` batches. Start with `consensus.py`, which says what the caller must do with a batch.
 
-::
+The interface::
 
-    consensus     entries, batches of work, and the interface that the replica uses
-    log           the log: entries on disk, and entries that are still being written
-    tracker       the `configuration`, its `quorum`, and the `progress` of each member
-    core          the state of one member, with its `settings`, `messages` and `pending_reads`
-    replication   a leader appends, sends and commits entries
-    reading       linearizable reads
-    roles         changes of role and term
-    election      elections and leadership transfer
-    membership    configuration changes
-    receiving     handling of messages and ticks
+    consensus         entries, and batches of work
+    node              `RaftNode`, the entry point
+    settings          timeouts and limits
+    messages          what the members send to each other
 
-`unknown_senders` filters messages from outside the configuration before they are passed to the node.
+The algorithm, as functions that change a `Core`::
+
+    receiving         handles messages, proposals and ticks
+    election          elections and leadership transfer
+    roles             changes of role and term
+    replication       a leader appends, sends and commits entries
+    reading           linearizable reads
+    membership        configuration changes
+    unknown_senders   filters messages from outside the configuration, before they are passed to the node
+
+The state::
+
+    core              `Core`: all the state of one member
+    log               the log: entries that are on disk, and entries that are still being written
+    configuration     the voters and the learners, and a change to them
+    tracker           the active configuration, with each member's progress and vote
+    progress          the leader's view of one follower's log, and flow control
+    quorum            what a majority has reached or decided
+    pending_reads     reads that wait for a majority to confirm the leader
 
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"; Ongaro's thesis; etcd-io/raft.
 Behaviour matches etcd-io/raft unless a docstring says otherwise.
