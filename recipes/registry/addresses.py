@@ -28,13 +28,17 @@ class AddressIndex:
         """Record new values, where None is a deletion. Return them with the other instances that they affect."""
         affected = set()
         for key, instance in stored.items():
-            if (old := self.instances.pop(key, None)) is not None:
+            old = self.instances.pop(key, None)
+            if old is not None:
                 self._keys[old.service, old.address].remove(key)
                 affected.add((old.service, old.address))
+
             if instance is not None and instance.state != LEAVING:
                 self.instances[key] = instance
                 self._keys.setdefault((instance.service, instance.address), []).append(key)
                 affected.add((instance.service, instance.address))
+
+        # At each of these addresses, another registration may now be the newest.
         changed = dict(stored)
         for address in affected:
             if self._keys[address]:
@@ -45,11 +49,17 @@ class AddressIndex:
 
     def _mark(self, keys: list[bytes]) -> dict[bytes, Instance]:
         """Mark all but the newest of these instances as superseded, and return those that changed."""
-        newest = keys[0] if len(keys) == 1 else max(keys, key=lambda key: by_age(self.instances[key]))
-        marked = {
-            key: replace(self.instances[key], superseded=key != newest)
-            for key in keys
-            if self.instances[key].superseded != (key != newest)
-        }
+        if len(keys) == 1:  # the usual case needs no comparison
+            newest = keys[0]
+        else:
+            newest = max(keys, key=lambda key: by_age(self.instances[key]))
+
+        marked: dict[bytes, Instance] = {}
+        for key in keys:
+            instance = self.instances[key]
+            superseded = key != newest
+            if instance.superseded != superseded:
+                marked[key] = replace(instance, superseded=superseded)
+
         self.instances |= marked
         return marked

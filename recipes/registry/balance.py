@@ -36,9 +36,13 @@ class Balance:
             raise UsageError(f"balance must be one of {', '.join(get_args(BalanceName))}, got {name!r}")
         if (zone is not None) != (name == "zone_first"):
             raise UsageError('balance="zone_first" requires zone=; other strategies do not accept it')
+
         self._name = name
         self._zone = None if zone is None else check_text(zone, "zone")
         self._rng = rng
+
+        # What the strategies have derived from a sequence of instances. Each is one tuple that begins with that
+        # sequence, so that a signal handler never sees a part of an update.
         self._schedule: tuple[Sequence[Instance], list[tuple[float, int]]] = ((), [])
         self._weights: tuple[Sequence[Instance], Sequence[Instance], list[int]] = ((), (), [])
 
@@ -60,14 +64,20 @@ class Balance:
             case "random":
                 return self._rng.choice(instances)
             case "least_loaded":
-                loads = [(len(load.get(each.key, ())) + 1) / each.weight for each in instances]
-                least = min(loads)
-                return self._rng.choice([each for each, own in zip(instances, loads, strict=True) if own == least])
+                return self._least_loaded(instances, load)
             case "sticky":
                 if key is None:
                     raise UsageError('balance="sticky" requires a key: call pick(key)')
-                return max(instances, key=lambda each: _score(key, each))
-        return self._weighted(instances)
+                return max(instances, key=lambda instance: _score(key, instance))
+        return self._weighted(instances)  # "weighted" and "zone_first"
+
+    def _least_loaded(self, instances: Sequence[Instance], load: Mapping[bytes, Sized]) -> Instance:
+        """Choose the instance that would have the fewest requests for its weight. Ties are broken at random."""
+        loads = [(len(load.get(instance.key, ())) + 1) / instance.weight for instance in instances]
+        least = min(loads)
+
+        tied = [instance for instance, own_load in zip(instances, loads, strict=True) if own_load == least]
+        return self._rng.choice(tied)
 
     def _next_in_turn(self, instances: Sequence[Instance]) -> Instance:
         """Smooth weighted round robin: each instance is due once every 1 / weight rounds, and the earliest is chosen.
@@ -76,11 +86,16 @@ class Balance:
         """
         scheduled, turns = self._schedule
         if instances is not scheduled:
-            first_turns = ((self._rng.random() * _interval(each), index) for index, each in enumerate(instances))
-            turns = sorted(first_turns)
+            # A turn is its due time and the index of its instance. A sorted list is a valid heap.
+            turns = sorted(
+                (self._rng.random() * _interval(instance), index) for index, instance in enumerate(instances)
+            )
             self._schedule = (instances, turns)
-        due, index = turn = turns[0]
-        if heapq.heapreplace(turns, (due + _interval(instances[index]), index)) is not turn:
+
+        turn = turns[0]
+        due, index = turn
+        next_turn = (due + _interval(instances[index]), index)
+        if heapq.heapreplace(turns, next_turn) is not turn:
             self._schedule = ((), [])  # a signal handler took this turn, so another instance's has been replaced
         return instances[index]
 
@@ -88,27 +103,35 @@ class Balance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
         weighed, local, cumulative = self._weights
         if instances is not weighed:
-            local = [each for each in instances if each.zone == self._zone] or instances
-            cumulative = list(accumulate(each.weight for each in local))
+            local = [instance for instance in instances if instance.zone == self._zone] or instances
+            cumulative = list(accumulate(instance.weight for instance in local))
             self._weights = (instances, local, cumulative)
-        return local[bisect(cumulative, self._rng.randrange(cumulative[-1]))]
+
+        total_weight = cumulative[-1]
+        return local[bisect(cumulative, self._rng.randrange(total_weight))]
 
 
 _MAX_WEIGHT: Final = 10**18  # a stored weight may be too large for a float
 
 
 def _interval(instance: Instance) -> float:
+    """Return the number of rounds between two turns of an instance."""
     return 1 / min(instance.weight, _MAX_WEIGHT)
 
 
 def _score(key: bytes, instance: Instance) -> float:
-    """Weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005).
+    """Return an instance's score for a routing key. The instance with the highest score gets the request.
 
-    A key maps to the same instance in every process, and a change remaps as few keys as possible.
+    This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005). A key maps to
+    the same instance in every process, and a change remaps as few keys as possible.
     """
-    digest = blake2b(instance.key, key=blake2b(key, digest_size=16).digest(), digest_size=8).digest()
-    uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64  # rounding may make it 1
-    return min(instance.weight, _MAX_WEIGHT) / -math.log(min(uniform, 1.0 - 2.0**-53))
+    hash_key = blake2b(key, digest_size=16).digest()  # BLAKE2 limits the length of its key
+    digest = blake2b(instance.key, key=hash_key, digest_size=8).digest()
+
+    # Map the digest to a number strictly between 0 and 1. Rounding may make it 1, whose logarithm is 0.
+    uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
+    uniform = min(uniform, 1.0 - 2.0**-53)
+    return min(instance.weight, _MAX_WEIGHT) / -math.log(uniform)
 
 
 FIRST_EJECTION_SECONDS: Final = 5.0
@@ -137,29 +160,36 @@ class Ejections:
 
     def failed(self, key: bytes, now: float) -> None:
         """Record a failed request. Failures during an ejection are ignored, since those requests predate it."""
-        for each, ejection in dict(self._ejections).items():
+        for other_key, ejection in dict(self._ejections).items():
             if now >= ejection.resets_at:
-                self._ejections.pop(each, None)
-        known = self._ejections.get(key)
-        if known is not None and now < known.until:
+                self._ejections.pop(other_key, None)
+
+        previous = self._ejections.get(key)
+        if previous is not None and now < previous.until:
             return
-        count = 1 if known is None else known.count + 1
-        length = exponential_delay(count, self._first, self._longest)
+
         # The count resets if no call fails for twice the ejection's duration after it ends.
-        self._ejections[key] = _Ejection(count, now + length, now + 3 * length)
+        count = 1 if previous is None else previous.count + 1
+        length = exponential_delay(count, self._first, self._longest)
+        self._ejections[key] = _Ejection(count, until=now + length, resets_at=now + 3 * length)
 
     def ejected(self, keys: Collection[bytes], now: float) -> set[bytes]:
         """Return the ejected instances among `keys`, preferring those whose ejection ends last.
 
         At most half of the instances are ejected, so a service is never left without any.
         """
-        known = ((key, ejection) for key, ejection in dict(self._ejections).items() if key in keys)
-        active = sorted(((ejection.until, key) for key, ejection in known if now < ejection.until), reverse=True)
+        active: list[tuple[float, bytes]] = []
+        for key, ejection in dict(self._ejections).items():
+            if key in keys and now < ejection.until:
+                active.append((ejection.until, key))
+
+        active.sort(reverse=True)
         return {key for _, key in active[: len(keys) // 2]}
 
     def next_end(self, now: float) -> float:
         """Return when the next ejection ends, or infinity if there is none."""
-        return min((each.until for each in list(self._ejections.values()) if now < each.until), default=float("inf"))
+        ends = [ejection.until for ejection in list(self._ejections.values()) if now < ejection.until]
+        return min(ends, default=math.inf)
 
 
 class _Candidates(NamedTuple):
@@ -205,10 +235,12 @@ class Picker:
             UsageError: If the strategy requires a key and none is given.
         """
         snapshot._copy()  # first: this takes the mirror's lock, whose holder may be waiting for ours in a finalizer
+
         with self._lock:
             candidates = self._current_candidates(snapshot, retained, now)
             if not candidates:
                 raise NoInstances(f"no instance of {self._service!r} is available", service=self._service)
+
             chosen = self._balance.choose(candidates, key, self._load)
             if counted:
                 self._load.setdefault(chosen.key, []).append(None)
@@ -228,20 +260,35 @@ class Picker:
     def _current_candidates(
         self, snapshot: RangeSnapshot[Instance], retained: Mapping[bytes, Instance], now: float
     ) -> Sequence[Instance]:
-        known, failures = self._candidates, self._failures
-        changed = snapshot is not known.snapshot or retained is not known.retained
-        if not changed and failures == known.failures and now < known.until:
-            return known.instances
-        usable = known.usable
+        """Return the instances to choose among. The same object is returned until they may have changed."""
+        cached = self._candidates
+        failures = self._failures  # read once, so that a failure reported during this call invalidates the result
+        changed = snapshot is not cached.snapshot or retained is not cached.retained
+        if not changed and failures == cached.failures and now < cached.until:
+            return cached.instances
+
+        usable = cached.usable
         if changed:
+            # Add the instances that panic mode retains, unless a registered one has taken their address.
             registered = snapshot._copy()
-            reused = {each.address for each in registered.values()}
-            instances = {key: each for key, each in retained.items() if each.address not in reused} | registered
-            usable = [(key, each) for key, each in sorted(instances.items()) if each.available]
+            addresses = {instance.address for instance in registered.values()}
+            instances = {key: instance for key, instance in retained.items() if instance.address not in addresses}
+            instances |= registered
+            usable = [(key, instance) for key, instance in sorted(instances.items()) if instance.available]
+
+            # Forget the load of instances that are gone and have no request in progress.
             for key in list(self._load):
                 if key not in instances and not self._load.get(key):
                     self._load.pop(key, None)
+
         ejected = self._ejections.ejected({key for key, _ in usable}, now)
-        candidates = [each for key, each in usable if key not in ejected]
-        self._candidates = _Candidates(snapshot, retained, failures, usable, candidates, self._ejections.next_end(now))
+        candidates = [instance for key, instance in usable if key not in ejected]
+        self._candidates = _Candidates(
+            snapshot=snapshot,
+            retained=retained,
+            failures=failures,
+            usable=usable,
+            instances=candidates,
+            until=self._ejections.next_end(now),
+        )
         return candidates

@@ -74,7 +74,8 @@ class Instance:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Omit `_report`, which belongs to a view in this process.
-        return (Instance, tuple(getattr(self, each.name) for each in fields(self) if each.compare))
+        values = tuple(getattr(self, attribute.name) for attribute in fields(self) if attribute.compare)
+        return (Instance, values)
 
     @property
     def available(self) -> bool:
@@ -101,10 +102,13 @@ class Instance:
         """Serialize the instance."""
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
+
         stored = {"address": self.address, "metadata": self.metadata, "weight": self.weight, "zone": self.zone}
         if self._ttl != DEFAULT_TTL:
             stored["ttl"] = self._ttl
-        return encode_json(stored if self.state == UP else {**stored, "state": self.state}, ensure_ascii=False)
+        if self.state != UP:
+            stored["state"] = self.state
+        return encode_json(stored, ensure_ascii=False)
 
 
 def new_instance(service: str, address: str, *, layout: Layout = "coord", **options: Any) -> Instance:
@@ -114,8 +118,13 @@ def new_instance(service: str, address: str, *, layout: Layout = "coord", **opti
         UsageError: If a field is invalid.
     """
     service_prefix(check_text(service, "service"), layout)  # validates the layout
+
     if options.get("id") is None:
-        options["id"] = FOREIGN_LAYOUTS[layout].new_id(address) if layout in FOREIGN_LAYOUTS else secrets.token_hex(8)
+        if layout in FOREIGN_LAYOUTS:
+            options["id"] = FOREIGN_LAYOUTS[layout].new_id(address)
+        else:
+            options["id"] = secrets.token_hex(8)
+
     return check_instance(Instance(service, address=address, layout=layout, **options))
 
 
@@ -126,10 +135,13 @@ def check_instance(instance: Instance) -> Instance:
     if not isinstance(instance.zone, str):
         raise UsageError(f"zone must be a str, got {type(instance.zone).__name__}")
     check_int(instance.weight, "weight", minimum=0)
+
     foreign = FOREIGN_LAYOUTS.get(instance.layout)
     if foreign is not None and (instance.weight != 1 or instance.zone):
         raise UsageError(f'layout="{instance.layout}" cannot store a weight or a zone')
-    check_member(instance, instance.id, ID_PATTERN if foreign is None else foreign.id)
+
+    id_pattern = ID_PATTERN if foreign is None else foreign.id
+    check_member(instance, instance.id, id_pattern)
     return instance
 
 
@@ -146,10 +158,13 @@ def service_prefix(service: str, layout: Layout = "coord") -> bytes:
     check_stable(service)
     if layout not in get_args(Layout):
         raise UsageError(f"layout must be one of {', '.join(get_args(Layout))}, got {layout!r}")
+
     try:
         if layout != "coord":
             return FOREIGN_LAYOUTS[layout].prefix(service).encode()
-        return SERVICES_PREFIX + (quote(service, safe="").encode() + b"/" if service else b"")
+        if not service:
+            return SERVICES_PREFIX
+        return SERVICES_PREFIX + quote(service, safe="").encode() + b"/"
     except UnicodeEncodeError as error:
         raise UsageError(f"service must be valid UTF-8, got {service!r}") from error
 
@@ -166,18 +181,28 @@ def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") 
     Results are interned, so that many views of a large service share their instances. Foreign layouts need `service`,
     because it cannot be derived from the key.
     """
-    identity = (item.key, item.value, item.create_revision, "" if layout == "coord" else service, layout)
-    found = _parsed.get(identity)
-    if found is None:
-        found = _parse(item) if layout == "coord" else _parse_foreign(item, service, layout)
-        if found.key != item.key:
-            return None  # a differently quoted name would give one instance two keys
-        found = _parsed[identity] = replace(found, revision=item.create_revision)
-    return found
+    foreign_service = "" if layout == "coord" else service
+    identity = (item.key, item.value, item.create_revision, foreign_service, layout)
+    instance = _parsed.get(identity)
+    if instance is not None:
+        return instance
+
+    if layout == "coord":
+        instance = _parse(item)
+    else:
+        instance = _parse_foreign(item, service, layout)
+    if instance.key != item.key:
+        return None  # a differently quoted name would give one instance two keys
+
+    instance = replace(instance, revision=item.create_revision)
+    _parsed[identity] = instance
+    return instance
 
 
 def _parse(item: KeyValue) -> Instance:
+    """Parse a key in coord's own layout."""
     service, _, name = item.key.removeprefix(SERVICES_PREFIX).decode("ascii").partition("/")
+
     stored: Any = json.loads(item.value)
     known = {option: stored[option] for option in ("metadata", "weight", "zone", "state") if option in stored}
     ttl = check_number(stored.get("ttl", DEFAULT_TTL), "ttl", minimum=0)
@@ -185,6 +210,7 @@ def _parse(item: KeyValue) -> Instance:
 
 
 def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance:
+    """Parse a key in a third-party layout."""
     foreign = FOREIGN_LAYOUTS[layout]
     address, metadata = foreign.decode(item.value)
     name = item.key.removeprefix(service_prefix(service, layout)).decode().removesuffix(foreign.suffix)
@@ -194,7 +220,9 @@ def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance:
 def to_json(instance: Instance) -> dict[str, Any]:
     """Convert an instance to JSON for a view's state file."""
     stored = {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
-    return stored | {"drained": True} if instance.drained else stored
+    if instance.drained:
+        stored["drained"] = True
+    return stored
 
 
 def from_json(stored: Any, service: str, layout: Layout) -> Instance:
@@ -204,8 +232,17 @@ def from_json(stored: Any, service: str, layout: Layout) -> Instance:
         ValueError, KeyError, TypeError, AttributeError: If the value is malformed.
     """
     revision = int(stored["revision"])
-    item = KeyValue(stored["key"].encode(), stored["value"].encode(), revision, revision, 1, 0)
-    found = parse_instance(item, service, layout)
-    if found is None:
+    item = KeyValue(
+        key=stored["key"].encode(),
+        value=stored["value"].encode(),
+        create_revision=revision,
+        mod_revision=revision,
+        version=1,
+    )
+
+    instance = parse_instance(item, service, layout)
+    if instance is None:
         raise ValueError(f"{item.key!r} is not a valid instance")
-    return replace(found, drained=True) if stored.get("drained") else found
+    if stored.get("drained"):
+        return replace(instance, drained=True)
+    return instance

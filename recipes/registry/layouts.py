@@ -71,20 +71,26 @@ def _go_prefix(service: str) -> str:
 
 
 def _encode_go(address: str, metadata: Mapping[str, str]) -> bytes:
-    # Empty metadata is null, as in Go.
-    return _to_json({"Op": _OP_ADD, "Addr": address, _METADATA: dict(sorted(metadata.items())) or None}).encode()
+    entries = dict(sorted(metadata.items())) or None  # empty metadata is null, as in Go
+    return _to_json({"Op": _OP_ADD, "Addr": address, _METADATA: entries}).encode()
 
 
 def _decode_go(value: bytes) -> tuple[str, dict[str, str]]:
     endpoint: Any = json.loads(value)
-    address, metadata = endpoint["Addr"], endpoint.get(_METADATA)
+    address = endpoint["Addr"]
+    metadata = endpoint.get(_METADATA)
     if endpoint.get("Op", _OP_ADD) != _OP_ADD or not isinstance(address, str):
         raise ValueError("not an added endpoint")
     if metadata is None:
         return address, {}
+
     # Go's metadata can be any value. Anything other than a string is encoded as JSON.
-    entries = metadata if isinstance(metadata, dict) else {_METADATA: metadata}
-    return address, {name: entry if isinstance(entry, str) else _to_json(entry) for name, entry in entries.items()}
+    if not isinstance(metadata, dict):
+        metadata = {_METADATA: metadata}
+    entries = {}
+    for name, entry in metadata.items():
+        entries[name] = entry if isinstance(entry, str) else _to_json(entry)
+    return address, entries
 
 
 # --- Traefik: the servers of a load balancer
@@ -94,7 +100,9 @@ _HTTP: Final = "http://"
 
 def _encode_traefik(address: str, metadata: Mapping[str, str]) -> bytes:
     _refuse_metadata("traefik", metadata)
-    return (address if "//" in address else _HTTP + address).encode()
+    if "//" in address:  # already a URL
+        return address.encode()
+    return (_HTTP + address).encode()
 
 
 def _decode_traefik(value: bytes) -> tuple[str, dict[str, str]]:
@@ -109,6 +117,7 @@ _DNS_SECONDS: Final = 5
 
 def _encode_skydns(address: str, metadata: Mapping[str, str]) -> bytes:
     _refuse_metadata("skydns", metadata)
+
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
         raise UsageError(f'layout="skydns" needs an address with a port, such as 10.0.0.7:8080, got {address!r}')
@@ -117,25 +126,28 @@ def _encode_skydns(address: str, metadata: Mapping[str, str]) -> bytes:
 
 def _decode_skydns(value: bytes) -> tuple[str, dict[str, str]]:
     stored: Any = json.loads(value)
-    host, port = stored["host"], int(stored.get("port", 0))
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}", {}
+    host = stored["host"]
+    port = int(stored.get("port", 0))
+    if ":" in host:  # IPv6
+        host = f"[{host}]"
+    return f"{host}:{port}", {}
 
 
 FOREIGN_LAYOUTS: Final[Mapping[str, ForeignLayout]] = {
-    "go": ForeignLayout(_go_prefix, _encode_go, _decode_go, lambda address: address),
+    "go": ForeignLayout(prefix=_go_prefix, encode=_encode_go, decode=_decode_go, new_id=lambda address: address),
     "traefik": ForeignLayout(
-        lambda service: f"traefik/http/services/{_label('traefik', service)}/loadBalancer/servers/",
-        _encode_traefik,
-        _decode_traefik,
-        lambda _: str(secrets.randbelow(10**18)),
+        prefix=lambda service: f"traefik/http/services/{_label('traefik', service)}/loadBalancer/servers/",
+        encode=_encode_traefik,
+        decode=_decode_traefik,
+        new_id=lambda _: str(secrets.randbelow(10**18)),
         id="[0-9]+",
         suffix="/url",
     ),
     "skydns": ForeignLayout(
-        lambda service: f"/skydns/internal/coord/{_label('skydns', service)}/",
-        _encode_skydns,
-        _decode_skydns,
-        lambda _: secrets.token_hex(8),
+        prefix=lambda service: f"/skydns/internal/coord/{_label('skydns', service)}/",
+        encode=_encode_skydns,
+        decode=_decode_skydns,
+        new_id=lambda _: secrets.token_hex(8),
         id="[a-z0-9-]+",
     ),
 }

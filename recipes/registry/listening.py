@@ -24,6 +24,8 @@ logger = logging.getLogger("coord.registry")
 
 ANY_HOST: Final = ("", "0.0.0.0", "::")
 
+_DISCARD_PORT: Final = 9
+
 
 def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
     """Return the address at which this process serves, or None if it is not listening yet. It may be a wildcard.
@@ -43,22 +45,30 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
         return None
     if "//" in given:
         return given  # a URL
+
     host, port = _host_and_port(given)
-    if port is None:
-        found = [each.address for each in sockets if each.address and not (event_loop and each.blocking)]
-    elif host in ANY_HOST:
-        found = [each.address for each in sockets if each.address and each.address[1] == port]
-    else:
+    if port is not None and host not in ANY_HOST:
         return _join(host, port)  # it may belong to a NAT or a proxy
-    if not found:
+
+    # Find the sockets that can supply the missing host or port.
+    if port is None and event_loop:
+        sockets = [listener for listener in sockets if not listener.blocking]
+    addresses = [listener.address for listener in sockets if listener.address]
+    if port is not None:
+        addresses = [(name, number) for name, number in addresses if number == port]
+    if not addresses:
         return None
-    if len(ports := sorted({number for _, number in found})) > 1:
+
+    ports = sorted({number for _, number in addresses})
+    if len(ports) > 1:
         raise UsageError(
             f"this process listens on several ports ({', '.join(map(str, ports))}); name the one to register in"
             " the address or in COORD_ADVERTISE, as 'HOST:PORT' or ':PORT'"
         )
+
     if host in ANY_HOST:
-        host = min((each for each, _ in found), key=lambda each: (_is_loopback(each), each))
+        hosts = [name for name, _ in addresses]
+        host = min(hosts, key=lambda name: (_is_loopback(name), name))  # loopback only as the last resort
     return _join(host, ports[0])
 
 
@@ -73,14 +83,19 @@ def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) 
     This may resolve the names in `endpoints`, which are the addresses of the registry.
     """
     given = _advertised(given)
-    if "//" in given or _host_and_port(given)[0] not in ANY_HOST:
+    if "//" in given:
+        return served  # a URL
+    given_host, _ = _host_and_port(given)
+    if given_host not in ANY_HOST:
         return served
+
     host, port = _host_and_port(served)
-    servers = [_host_and_port(each)[0] for each in endpoints if not each.startswith("unix:")]
-    remote = [each for each in servers if not _is_loopback(each)]
+    servers = [_host_and_port(endpoint) for endpoint in endpoints if not endpoint.startswith("unix:")]
+    remote = [server for server, _ in servers if not _is_loopback(server)]
     if host in ANY_HOST:
         host = _own_address(host, remote)
     address = _join(host, port)
+
     if remote and _is_loopback(host):
         logger.warning(
             "the registry is at %s, but this server is registered at %s, which other hosts cannot reach; listen on"
@@ -94,12 +109,16 @@ def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) 
 def detects_port(given: str | None) -> bool:
     """Return whether `served_address` takes the port from the listening socket."""
     given = _advertised(given)
-    return "//" not in given and _host_and_port(given)[1] is None
+    if "//" in given:
+        return False  # a URL
+    _, port = _host_and_port(given)
+    return port is None
 
 
 def warn_not_listening(service: str, given: str | None) -> None:
     """Log why `served_address` has returned None."""
-    ports = sorted({each.address[1] for each in listening.listeners() if each.address})
+    addresses = [listener.address for listener in listening.listeners() if listener.address]
+    ports = sorted({port for _, port in addresses})
     logger.warning(
         "%r is not registered yet: its server is not listening on %s (TCP ports of this process: %s). If clients"
         " connect through a proxy, give its address as 'HOST:PORT'",
@@ -118,17 +137,21 @@ def check_advertised(given: str | None) -> None:
 
 
 def _advertised(given: str | None) -> str:
+    """Return the address from the argument or the environment; empty if there is none."""
     return given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
 
 
 def _host_and_port(address: str) -> tuple[str, int | None]:
-    # POD_IP can be an IPv6 address without brackets.
-    parts = urlsplit(f"//[{address}]" if address.count(":") > 1 and "[" not in address else f"//{address}")
+    if address.count(":") > 1 and "[" not in address:  # POD_IP can be an IPv6 address without brackets
+        address = f"[{address}]"
+    parts = urlsplit(f"//{address}")
     return parts.hostname or "", parts.port
 
 
 def _join(host: str, port: int | None) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if ":" in host:  # IPv6
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
 
 
 def _is_loopback(host: str) -> bool:
@@ -141,13 +164,18 @@ def _is_loopback(host: str) -> bool:
 def _own_address(wildcard: str, servers: Sequence[str]) -> str:
     """Return the local address of the default route, or else of the route to one of the servers."""
     family = socket.AF_INET6 if wildcard == "::" else socket.AF_INET
+
+    # These addresses are reserved for documentation, so they normally take the default route.
     routes = [(socket.AF_INET, "192.0.2.1")]  # an IPv6 socket normally accepts IPv4 too, but not the other way around
     if family == socket.AF_INET6:
         routes.append((family, "2001:db8::1"))
-    for route_family, destination in (*routes, *((family, each) for each in servers)):
+    routes += [(family, server) for server in servers]
+
+    for route_family, destination in routes:
         with suppress(OSError), socket.socket(route_family, socket.SOCK_DGRAM) as probe:
-            probe.connect((destination, 9))  # only a route lookup: connecting a UDP socket sends nothing
-            if not _is_loopback(host := str(probe.getsockname()[0])):
+            probe.connect((destination, _DISCARD_PORT))  # only a route lookup: connecting a UDP socket sends nothing
+            host = str(probe.getsockname()[0])
+            if not _is_loopback(host):
                 return host
     return "127.0.0.1"
 
@@ -156,7 +184,8 @@ def id_of_address(address: str, layout: Layout) -> str:
     """Return an ID for the instance at this address. Hosts can share an address, such as 127.0.0.1."""
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
     if layout in FOREIGN_LAYOUTS and not re.fullmatch(FOREIGN_LAYOUTS[layout].id, name):
-        return str(int.from_bytes(hashlib.sha256(name.encode()).digest()[:7]))  # every layout accepts digits
+        digest = hashlib.sha256(name.encode()).digest()
+        return str(int.from_bytes(digest[:7]))  # every layout accepts digits
     return name
 
 
@@ -169,9 +198,10 @@ class GunicornMaster:
 
     def __init__(self) -> None:
         self._generation = fork.generation()
-        self._sockets: set[str] = set()
+        self._sockets: set[str] = set()  # those that this process shares with its master
         if "gunicorn.arbiter" in sys.modules:
-            self._sockets = {each.identity for each in listening.listeners()} & listening.identities(os.getppid())
+            own_sockets = {listener.identity for listener in listening.listeners()}
+            self._sockets = own_sockets & listening.identities(os.getppid())
 
     @property
     def listening(self) -> bool:
@@ -183,9 +213,14 @@ class GunicornMaster:
 
 def before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
     """Call `stop` if this worker exits while its master keeps listening, as with ``--max-requests``."""
+
+    def stop_if_master_remains() -> None:
+        if master.listening:
+            stop()
+
     if master.listening:
         # These hooks run before the `atexit` hooks, one of which revokes all leases.
-        threading._register_atexit(lambda: master.listening and stop())  # type: ignore[attr-defined]  # it is private
+        threading._register_atexit(stop_if_master_remains)  # type: ignore[attr-defined]  # it is private
 
 
 def async_before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
@@ -214,7 +249,8 @@ class AddressLock:
 
     def close(self) -> None:
         """Release the lock."""
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is not None:
             os.close(descriptor)
 

@@ -55,6 +55,7 @@ class PanicMode:
     def __post_init__(self) -> None:
         if check_number(self.threshold, "panic_threshold", minimum=0) >= 1:
             raise UsageError(f"panic_threshold must be less than 1, got {self.threshold}")
+
         self._vanished: dict[bytes, tuple[float, Instance]] = {}  # oldest first, with the time of each
         self._retained: Mapping[bytes, Instance] = NONE_RETAINED
         self._total = 0  # number of instances when panic mode started
@@ -75,13 +76,18 @@ class PanicMode:
             present: Number of registered instances.
             now: The current time.
         """
-        self.retained(now)
-        self._vanished = {
-            key: entry
-            for key, entry in self._vanished.items()
-            if key not in stored and (self._retained or now - entry[0] < self.window)
-        }
+        self.retained(now)  # ends panic mode if its time is over
+
+        # Forget the instances that are stored again. Outside panic mode, also forget those that vanished too long ago.
+        still_vanished = {}
+        for key, (vanished_at, instance) in self._vanished.items():
+            is_recent = now - vanished_at < self.window
+            if key not in stored and (self._retained or is_recent):
+                still_vanished[key] = (vanished_at, instance)
+        self._vanished = still_vanished
         self._vanished |= {instance.key: (now, instance) for instance in vanished}
+
+        # Decide whether panic mode ends, continues or starts.
         gone = len(self._vanished)
         if self._retained:
             if present > self.threshold * self._total:
@@ -91,7 +97,8 @@ class PanicMode:
             else:
                 self._retain()
         elif gone >= self.minimum and present < self.threshold * (present + gone):
-            self._total, self.until = present + gone, now + self.duration
+            self._total = present + gone
+            self.until = now + self.duration
             self._retain()
             logger.warning(
                 "%d of %d instances vanished within %g s without deregistering; they stay in use for %g s",
@@ -112,4 +119,6 @@ class PanicMode:
 
     def _stop(self, reason: str) -> None:
         logger.warning("instances that vanished are no longer used: %s", reason)
-        self._retained, self._vanished, self.until = NONE_RETAINED, {}, float("inf")
+        self._retained = NONE_RETAINED
+        self._vanished = {}
+        self.until = float("inf")

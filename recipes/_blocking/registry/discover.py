@@ -77,20 +77,26 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         cache_file: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        service_prefix(service, layout)
+        service_prefix(service, layout)  # called only for validation
         self.service: Final = service
         self._layout: Layout = layout
         self._panic_threshold = panic_threshold
         self._tags = check_text_mapping(tags, "tags")
         PanicMode(self._panic_threshold)  # called only for validation
+
         if balance is None:
             balance = "round_robin" if zone is None else "zone_first"
         # Use a private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
-        self._has_consumer = cache_file is not None
-        super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
-        described = {"service": service, "layout": layout, "tags": self._tags}
-        self._file = None if cache_file is None else StateFile(cache_file, described, logger)
+
+        self._has_consumer = cache_file is not None  # `_consume` writes the file
+        what = repr(service) if service else "all services"
+        super().__init__(client, timeout, f"the instances of {what}")
+
+        self._file: StateFile | None = None
+        if cache_file is not None:
+            described = {"service": service, "layout": layout, "tags": self._tags}
+            self._file = StateFile(cache_file, described, logger)
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -151,12 +157,17 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             self._picker.done(instance)
 
     def _pick(self, key: str | bytes | None, timeout: Timeout, *, counted: bool) -> Instance:
+        """Choose an instance, and try again after each change while there is none."""
         backend = self._client._backend
-        # For 0, skip `client_deadline`, which would add time for a request that is never sent.
-        until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
+        if waits(timeout):
+            until = client_deadline(self._client, timeout)
+        else:
+            until = backend.now()  # `client_deadline` would add time for a request that is never sent
+
         with self._followed().waking(Mailbox()) as changed:
             while True:
-                mirror, now = self._mirror, backend.now()
+                mirror = self._mirror
+                now = backend.now()
                 try:
                     chosen = self._picker.pick(mirror.snapshot, mirror.retained, _as_bytes(key), now, counted=counted)
                     return replace(chosen, _report=self.failed)
@@ -177,16 +188,22 @@ class View(LiveView[InstanceMirror, InstanceChange]):
     def _save(self, following: FollowTask[InstanceMirror]) -> None:
         mirror = following.follower
         snapshot = mirror.snapshot
-        # In panic mode the file keeps the earlier instances.
-        if self._file is not None and not mirror.from_file and not mirror.retained:
-            self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision)
+        if self._file is None or mirror.from_file:
+            return
+        if mirror.retained:  # in panic mode, the file keeps the earlier instances
+            return
+
+        instances = sorted(snapshot.values(), key=by_age)
+        self._file.save([to_json(instance) for instance in instances], snapshot.revision)
 
     def _restore(self, follower: InstanceMirror) -> str:
-        return "" if self._file is None else self._file.load(follower.restore)
+        if self._file is None:
+            return ""
+        return self._file.load(follower.restore)
 
     def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)
-        return InstanceMirror(self._client._backend, self.service, panic_mode, self._tags, self._layout)
+        return InstanceMirror(self._client._backend, self.service, panic_mode, tags=self._tags, layout=self._layout)
 
 
 def instances(

@@ -71,12 +71,23 @@ class Drains(Named):
         """
         check_text(reason, "reason")
         ttl = None if duration is None else ttl_seconds(duration)
-        backend, deadline = self._client._backend, self._deadline(timeout)
+        backend = self._client._backend
+        deadline = self._deadline(timeout)
         name, address = self._resolve(instance, deadline)
-        now, by = time.time(), with_user(backend.user, str(parse_owner(describe_caller(self._client))))
-        drain = Drain(self.name, name, address, reason, by, now, None if ttl is None else now + ttl)
-        lease = 0 if ttl is None else run_blocking(backend.grant(ttl, deadline=deadline))
-        key = self._prefix + (b"" if name is None else quoted("instance", name))
+
+        now = time.time()
+        by = with_user(backend.user, str(parse_owner(describe_caller(self._client))))
+        until = None if ttl is None else now + ttl
+        drain = Drain(service=self.name, instance=name, address=address, reason=reason, by=by, since=now, until=until)
+
+        # A lease that is never renewed ends a temporary drain.
+        lease = 0
+        if ttl is not None:
+            lease = run_blocking(backend.grant(ttl, deadline=deadline))
+
+        key = self._prefix
+        if name is not None:
+            key += quoted("instance", name)
         put = Put(key, json.dumps(asdict(drain)).encode(), lease)
         run_blocking(backend.txn(Txn(then=(put,)), deadline=deadline))
         return drain
@@ -92,16 +103,20 @@ class Drains(Named):
         """
         deadline = self._deadline(timeout)
         name, address = self._resolve(instance, deadline)
+
+        # A drain may have been added under the instance's ID or its address. None stands for the whole service.
         names = {name, address or name}
-        deletes = tuple(
-            Delete(key)
-            for key, drain in (self._read(deadline)).items()
-            if names & {drain.instance, drain.address or drain.instance}
-        )
-        if deletes:
-            run_blocking(self._client._backend.txn(Txn(then=deletes), deadline=deadline))
-            run_blocking(record_action(self._client._backend, "service", self.name, "undrain", name or ""))
-        return bool(deletes)
+        deletes = []
+        for key, drain in (self._read(deadline)).items():
+            drain_names = {drain.instance, drain.address or drain.instance}
+            if names & drain_names:
+                deletes.append(Delete(key))
+        if not deletes:
+            return False
+
+        run_blocking(self._client._backend.txn(Txn(then=tuple(deletes)), deadline=deadline))
+        run_blocking(record_action(self._client._backend, "service", self.name, "undrain", name or ""))
+        return True
 
     def list(self, *, timeout: Timeout = DEFAULT) -> builtins.list[Drain]:
         """Return the drains of the service.
@@ -109,13 +124,14 @@ class Drains(Named):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        return [*(self._read(self._deadline(timeout))).values()]
+        drains = self._read(self._deadline(timeout))
+        return [*drains.values()]
 
     def _read(self, deadline: float | None) -> dict[bytes, Drain]:
-        found = run_blocking(
-            self._client._backend.range(Get(self._prefix, prefix_end(self._prefix)), deadline=deadline)
-        )
-        return {item.key: drain for item in found.items if (drain := parse_drain(item))}
+        """Return the drains of the service by key."""
+        request = Get(self._prefix, prefix_end(self._prefix))
+        result = run_blocking(self._client._backend.range(request, deadline=deadline))
+        return {item.key: drain for item in result.items if (drain := parse_drain(item))}
 
     def _resolve(self, instance: Instance | str | None, deadline: float | None) -> tuple[str | None, str | None]:
         """Return the name and address of an instance. The address matters because IDs change on restart by default."""
@@ -125,7 +141,10 @@ class Drains(Named):
             if (instance.service, instance.layout) != (self.name, "coord"):
                 raise UsageError(f'instance must belong to {self.name!r} and use layout="coord", got {instance!r}')
             return instance.id, instance.address
+
+        # The string is either the ID of a registered instance, whose address is then known, or is taken as it is.
         key = service_prefix(self.name) + quoted("instance", instance)
         item = (run_blocking(self._client._backend.range(Get(key), deadline=deadline))).first
-        registered = None if item is None else parse_instance(item)
-        return instance, None if registered is None else registered.address
+        if item is not None and (registered := parse_instance(item)):
+            return instance, registered.address
+        return instance, None

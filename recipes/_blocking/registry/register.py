@@ -94,14 +94,17 @@ class Registration(Ephemeral[Instance]):
     ) -> None:
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
         instance = replace(instance, _ttl=ttl_seconds(ttl))
-        checked = make_check(check, check_every, check_timeout, check_failures)
+
+        health_check = make_check(check, check_every, check_timeout, check_failures)
         self._checker: HealthChecker | None = None
         self._check_task: Background | None = None
-        if checked is not None:
+        if health_check is not None:
             check_callback(check, [])
             instance = replace(instance, state=UNHEALTHY)
-            self._checker = self._checker_type(checked, f"{service!r} at {address}")
-        super().__init__(client, instance, KeyLabel("registration", service, id), ttl, timeout)
+            self._checker = self._checker_type(health_check, f"{service!r} at {address}")
+
+        label = KeyLabel("registration", service, id)
+        super().__init__(client, instance, label, ttl=ttl, timeout=timeout)
 
     @property
     def instance(self) -> Instance:
@@ -154,36 +157,49 @@ class Registration(Ephemeral[Instance]):
         if self._checker is None:
             return
         self._warning.detach()  # the worker may be stopped during the read
+
         own = self._value
-        item = (run_blocking(Retrier(backend, None).read(Get(own.key)))).first
-        stored = item and parse_instance(item, own.service, own.layout)
+        item = (run_blocking(Retrier(backend, deadline=None).read(Get(own.key)))).first
+        if item is None:
+            return
+
+        stored = parse_instance(item, own.service, own.layout)
         if stored and stored.state == UP:
             self._checker.start_healthy()
             self._value = replace(own, state=UP)
 
     def _start(self, *, scoped: bool) -> None:
+        """Declare the key, whose lease `coord/_backend/renewal.py` then keeps alive, and start the health check."""
         super()._start(scoped=scoped)
-        if self._checker is not None and self._check_task is None and not self._closed:
-            # The checker must not keep a scoped registration alive.
-            self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
-            self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
+        if self._checker is None or self._check_task is not None or self._closed:
+            return
+
+        if scoped:  # the checker must not keep a scoped registration alive
+            self._checker.target = weakref.WeakMethod(self._set_healthy)
+        else:
+            self._checker.target = lambda: self._set_healthy
+        self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
     def _store(self, value: Instance) -> None:
+        """Also tell the keeper what to write just before it deletes the key."""
         super()._store(value)
         if self._declared is not None and (last := self._last_value(value)) is not None:
             self._declared.set_final_value(last._encode())
 
     def _last_value(self, value: Instance) -> Instance | None:
-        # Other layouts have no state field, so their readers would keep using the instance.
-        return replace(value, state=LEAVING) if value.layout == "coord" else None
+        if value.layout != "coord":  # other layouts have no state field, so their readers would keep using the instance
+            return None
+        return replace(value, state=LEAVING)
 
     def _should_store(self, value: Instance) -> bool:
         # Readers of other layouts use every stored instance.
         return value.layout == "coord" or value.state == UP
 
     def _set_healthy(self, healthy: bool) -> None:
+        """Store the result of the health check."""
+        state = UP if healthy else UNHEALTHY
         try:
-            self._change(lambda known: replace(known, state=UP if healthy else UNHEALTHY))
+            self._change(lambda known: replace(known, state=state))
         except ClosedError:
             return  # the registration has ended, possibly with its client
         except UsageError as error:  # other layouts only: the ID was reused while the key was deleted

@@ -99,14 +99,17 @@ class Serving(Checked):
         **options: Unpack[RegisterOptions],
     ) -> None:
         check_advertised(address)
+
         # The registration is created in the background, where an invalid option would only be logged.
         trial = Registration(client, service, "127.0.0.1:1", **options)
         trial._warning.detach()
+
         self._client = client
         self._service = service
         self._address = address
         self._drain = seconds(drain, "drain")
         self._options = options
+
         self._leaving = False
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
@@ -129,6 +132,7 @@ class Serving(Checked):
         """
         if self._leaving:
             raise ClosedError(f"the registration of {self._service!r} is closed")
+
         if self._task is None:
             self._warning.detach()
             self._task = self._client._background(self._serve, name=f"serve {self._service}")
@@ -151,12 +155,14 @@ class Serving(Checked):
         self.close()
 
     def _leave(self) -> None:
+        """Start deregistering without waiting for it. SIGTERM calls this."""
         self._leaving = True
         if self._task is not None:
             self._task.abandon()
 
     @as_coroutine
     def _serve(self, backend: Backend) -> None:
+        """Keep the server registered until the task is stopped. Then let a delayed SIGTERM proceed."""
         try:
             served = self._wait_until_listening(backend)
             address = in_thread(reachable_address, served, self._address, backend.endpoints)
@@ -168,12 +174,13 @@ class Serving(Checked):
             try:
                 run_blocking(retry_forever(backend, f"serving {self._service!r}", register))
             finally:
-                if not self._master.listening:
+                if not self._master.listening:  # otherwise the port stays open
                     self._pause(self._drain)
         finally:
             self._before_sigterm.done()
 
     def _wait_until_listening(self, backend: Backend) -> str:
+        """Return the server's address as soon as it listens. Warn once if that takes long."""
         warn_at = backend.now() + STARTUP_SECONDS
         while (served := served_address(self._address)) is None:
             if backend.now() >= warn_at:
@@ -183,14 +190,17 @@ class Serving(Checked):
         return served
 
     def _register(self, backend: Backend, address: str) -> None:
+        """Wait to become the worker that registers the address, and keep it registered until the task is stopped."""
         layout = self._options.get("layout", "coord")
         cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
+
         with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as lock:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not lock.take() or self._master.listening
             while not lock.take():
                 run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
+
             options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True
@@ -198,6 +208,7 @@ class Serving(Checked):
             registration._label = registration._label._replace(id=self._options.get("id"))
             if takes_over:
                 registration._inherit_health(backend)
+
             with registration:
                 try:
                     self._watch_ports(backend)
@@ -219,16 +230,21 @@ class Serving(Checked):
         """Let another worker replace the registration without a gap."""
         if declared is None:
             return  # an unhealthy instance is not stored in some layouts
+
         backend = self._client._backend
         try:
+            # Under gunicorn, there may be no next worker yet. Read the registration, in order to leave it behind.
             own = None
             if self._master.listening:
                 deadline = backend.now() + HANDOVER_SECONDS
                 own = (run_blocking(backend.range(Get(declared.key), deadline=deadline))).first
                 if own is not None and own.lease != run_blocking(declared.settled(deadline=deadline)):
                     return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
+
+            # Give a waiting worker the time to take the lock.
             lock.close()
             self._pause(2 * POLL_SECONDS)
+
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
                 self._leave_behind(backend, own)
@@ -239,13 +255,12 @@ class Serving(Checked):
 
     def _leave_behind(self, backend: Backend, own: KeyValue) -> None:
         """Move the registration to a lease that outlives this process, unless another worker has replaced it."""
-        lease = run_blocking(
-            backend.grant(ttl_seconds(self._options.get("ttl", 10)), deadline=backend.now() + HANDOVER_SECONDS)
-        )
-        unchanged = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)
-        run_blocking(
-            backend.txn(Txn((unchanged,), (Put(own.key, own.value, lease),)), deadline=backend.now() + HANDOVER_SECONDS)
-        )
+        ttl = ttl_seconds(self._options.get("ttl", 10))
+        lease = run_blocking(backend.grant(ttl, deadline=backend.now() + HANDOVER_SECONDS))
+
+        not_replaced = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)
+        request = Txn(compares=(not_replaced,), then=(Put(own.key, own.value, lease),))
+        run_blocking(backend.txn(request, deadline=backend.now() + HANDOVER_SECONDS))
 
     def _pause(self, length: float) -> None:
         backend = self._client._backend
