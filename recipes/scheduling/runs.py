@@ -56,8 +56,15 @@ class JobRun:
     contender: str = ""
 
     def _encode(self) -> bytes:
-        fields = {"outcome": self.outcome.value, "by": json.loads(self.by.raw), "began": round(self.began, 3)}
-        fields |= {"tries": self.attempts, "fence": self.fence, "place": self.contender}
+        fields = {
+            "outcome": self.outcome.value,
+            "by": json.loads(self.by.raw),
+            "began": round(self.began, 3),
+            "tries": self.attempts,
+            "fence": self.fence,
+            "place": self.contender,
+        }
+
         optional = {"ended": round(self.ended, 3), "error": self.error, "due": self.due}
         fields |= {name: value for name, value in optional.items() if value}
         if self.result is not None:
@@ -73,15 +80,26 @@ class JobRun:
 
     def _judged(self, queue: Iterable[KeyValue]) -> JobRun:
         """Return this run, marked as LOST if it is unfinished and its owner's key is no longer in `queue`."""
-        alive = any(item.create_revision == self.fence and item.name.endswith(f"/{self.contender}") for item in queue)
-        return self if alive or self.outcome is not RunOutcome.RUNNING else replace(self, outcome=RunOutcome.LOST)
+        if self.outcome is not RunOutcome.RUNNING:
+            return self
+
+        for item in queue:
+            if item.create_revision == self.fence and item.name.endswith(f"/{self.contender}"):
+                return self
+        return replace(self, outcome=RunOutcome.LOST)
 
 
 def new_run(hold: Hold, by: bytes, began: float, attempts: int = 1, due: float = 0.0) -> JobRun:
     """Return the record of a run that the owner of `hold` is starting."""
-    contender = hold.key.rpartition(b"/")[2].decode()
+    _, _, contender = hold.key.rpartition(b"/")
     return JobRun(
-        RunOutcome.RUNNING, parse_owner(by), began, 0.0, attempts, due=due, fence=hold.fence, contender=contender
+        outcome=RunOutcome.RUNNING,
+        by=parse_owner(by),
+        began=began,
+        attempts=attempts,
+        due=due,
+        fence=hold.fence,
+        contender=contender.decode(),
     )
 
 

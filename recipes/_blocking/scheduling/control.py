@@ -50,18 +50,30 @@ class PeriodicJob(Named):
         """
         keys = self._keys
         request = Txn(then=(*keys.read_runs(limit), Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
-        found = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
-        queue = found.range(1).items
+        result = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+        stored_runs, queue, paused, requested, stored_schedule = map(result.range, range(5))
+
         runs = []
-        for item in found.range(0).items:
+        for item in stored_runs.items:
             with suppress(UsageError):
-                runs.append(parse_run(item)._judged(queue))
-        paused, requested = bool(found.range(2).items), bool(found.range(3).items)
-        running_since = runs[0].began if runs and runs[0].outcome is RunOutcome.RUNNING else None
-        schedule, next_run, overrun = describe_schedule(found.range(4).first, running_since)
-        processes = tuple(parse_owner(item.value) for item in queue)
+                runs.append(parse_run(item)._judged(queue.items))
+
+        running_since = None
+        if runs and runs[0].outcome is RunOutcome.RUNNING:
+            running_since = runs[0].began
+        schedule, next_run, overrun = describe_schedule(stored_schedule.first, running_since)
+        if paused.items:
+            next_run = None
+
         return PeriodicJobStatus(
-            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes, overrun
+            name=self.name,
+            paused=bool(paused.items),
+            run_requested=bool(requested.items),
+            schedule=schedule,
+            runs=tuple(runs),
+            next_run=next_run,
+            processes=tuple(parse_owner(item.value) for item in queue.items),
+            overrun=overrun,
         )
 
     def pause(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -91,5 +103,6 @@ class PeriodicJob(Named):
         self._write("run", Put(self._keys.requested), timeout)
 
     def _write(self, action: str, op: Op, timeout: Timeout) -> None:
+        """Change a control key, which the leader watches, and add the action to the job's history."""
         run_blocking(self._client._backend.txn(Txn(then=(op,)), deadline=self._deadline(timeout)))
         run_blocking(record_action(self._client._backend, "job", self.name, action))

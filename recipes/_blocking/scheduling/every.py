@@ -97,8 +97,13 @@ class Every(Named):
         if name_fields(name):
             raise UsageError(f"the name {name!r} refers to arguments, but a periodic job is called without arguments")
         check_int(keep, "keep", minimum=1, maximum=MAX_KEPT_RUNS)
-        late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
-        schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
+
+        grace_ms = None
+        if grace is not None:
+            grace_ms = max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
+        offset_ms = _milliseconds(seconds(offset, "offset"))
+        schedule = _schedule(every, timezone, offset_ms, grace_ms)
+
         self._options = JobOptions(self._key, schedule, keep, ttl_seconds(ttl))
         self._guard = guard
 
@@ -117,7 +122,9 @@ class Every(Named):
             ClosedError: If the client was closed.
         """
         self._check(function)
-        job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
+
+        program = functools.partial(self._program, function=function)
+        job = self._client._background(program, name=f"every {self.name}")
         job.outlasts_close = True
         return job
 
@@ -151,8 +158,11 @@ class Every(Named):
             CallTimeout, Unavailable, RequestRefused, ClusterReset, ClosedError: If the request fails.
         """
         request = Txn(then=EveryKeys(self._key).read_runs(limit))
-        seen = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
-        return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
+        result = run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+
+        runs = result.range(0).items
+        processes = result.range(1).items
+        return [parse_run(item)._judged(processes) for item in runs]
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete all stored runs. Use this if clock skew has caused a run to be recorded far in the future.
@@ -164,13 +174,19 @@ class Every(Named):
         run_blocking(self._client._backend.txn(request, deadline=self._deadline(timeout)))
 
     def _check(self, function: Callable[..., object]) -> None:
+        """Raise `UsageError` unless the function can be called without arguments, apart from the guard."""
         check_function(function)
-        if self._guard is not None and self._guard not in parameters(function):
-            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
-        check_arguments(function, [], [] if self._guard is None else [self._guard])
+
+        keywords = []
+        if self._guard is not None:
+            if self._guard not in parameters(function):
+                raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
+            keywords.append(self._guard)
+        check_arguments(function, [], keywords)
 
     @as_coroutine
     def _program(self, backend: Backend, function: Callable[..., object]) -> None:
+        """Wait to become the leader, run the job on schedule, and start over whenever leadership ends."""
         job = JobRunner[Guard](backend, self._options, time.time)
 
         @as_coroutine
@@ -178,7 +194,8 @@ class Every(Named):
             arguments = {} if self._guard is None else {self._guard: held}
             error = try_call(function, **arguments)
             if error is None:
-                return run._done(time.time(), None)
+                return run._done(time.time(), result=None)
+
             logger.error("a run of %r failed", self.name, exc_info=error)
             return run._failed(time.time(), error)
 
@@ -187,6 +204,7 @@ class Every(Named):
             by = describe_caller(self._client)
             held = Guard(run_blocking(job.take(by)), self.name)
             log_election(self.name, held.fence)
+
             with suppress(*LEADERSHIP_ENDED):  # the guard logs the loss
                 with held:
                     with lost_on_close(backend, held):

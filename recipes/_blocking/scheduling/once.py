@@ -81,7 +81,9 @@ class Once(Guarded[OnceGuard]):
         on_lost: Callable[[OnceGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._max_attempts = None if max_attempts is None else check_int(max_attempts, "max_attempts", minimum=1)
+        if max_attempts is not None:
+            max_attempts = check_int(max_attempts, "max_attempts", minimum=1)
+        self._max_attempts = max_attempts
         self._on_conflict = check_on_conflict(on_conflict)
 
     def begin(self) -> OnceGuard:
@@ -111,17 +113,20 @@ class Once(Guarded[OnceGuard]):
                 recorded.
         """
         check_function(function)
+
         try:
-            guard = self._per_call(function)(args, kwargs).begin()
+            job = self._per_call(function)(args, kwargs)  # with the arguments filled into its name
+            guard = job.begin()
         except AlreadyDone as done:
             return done.result
         except AlreadyRunning:
             if self._on_conflict != "skip":
                 raise
             return None
+
         with guard:
             guard.result = call(function, *args, **kwargs)
-        return json.loads(json.dumps(guard.result))
+        return json.loads(json.dumps(guard.result))  # the same value that later callers get
 
     def __call__(self, function: Callable[P, object]) -> Callable[P, Any]:
         """Decorate a function so that each call goes through `run`.
@@ -131,7 +136,7 @@ class Once(Guarded[OnceGuard]):
                 that the name refers to.
         """
         check_function(function)
-        self._per_call(function)
+        self._per_call(function)  # validates the name against the function's parameters
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -159,12 +164,20 @@ class Once(Guarded[OnceGuard]):
         run_blocking(self._job().reset(describe_caller(self._client), options))
 
     def _acquire(self, timeout: Timeout, caller: object = None) -> OnceGuard:
-        job, by = self._job(), describe_caller(self._client)
-        backend, enter = self._client._backend, functools.partial(job.enter, by)
-        hold, run = run_blocking(
-            enter_unless_running(backend, self._key, job.line, self._ttl, timeout, self._on_conflict, enter)
+        job = self._job()
+        by = describe_caller(self._client)
+
+        entering = enter_unless_running(
+            self._client._backend,
+            name=self._key,
+            queue=job.line,
+            ttl=self._ttl,
+            timeout=timeout,
+            on_conflict=self._on_conflict,
+            enter=functools.partial(job.enter, by),
         )
-        return OnceGuard(hold, self.name, self._on_lost, job, run)
+        hold, run = run_blocking(entering)
+        return OnceGuard(hold, self.name, self._on_lost, job=job, run=run)
 
     def _job(self) -> OnceJob:
         return OnceJob(self._client._backend, self._key, self._max_attempts, time.time)

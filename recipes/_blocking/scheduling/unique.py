@@ -85,12 +85,15 @@ class Unique(Guarded[UniqueGuard]):
             RequestError: If a request fails.
         """
         check_function(function)
+
         try:
-            guard = self._per_call(function)(args, kwargs)._acquire(self._timeout)
+            work = self._per_call(function)(args, kwargs)  # with the arguments filled into its name
+            guard = work._acquire(self._timeout)
         except (AlreadyRunning, AlreadyDone):
             if self._on_conflict != "skip":
                 raise
             return None
+
         with guard:
             return call(function, *args, **kwargs)
 
@@ -102,7 +105,7 @@ class Unique(Guarded[UniqueGuard]):
                 that the name refers to.
         """
         check_function(function)
-        self._per_call(function)
+        self._per_call(function)  # validates the name against the function's parameters
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R | None:
@@ -111,11 +114,21 @@ class Unique(Guarded[UniqueGuard]):
         return call
 
     def _acquire(self, timeout: Timeout, caller: object = None) -> UniqueGuard:
-        backend, by = self._client._backend, describe_caller(self._client)
+        backend = self._client._backend
+        by = describe_caller(self._client)
         runs = UniqueRuns(backend, self._key)
-        enter = functools.partial(runs.enter, by)
-        hold = run_blocking(
-            enter_unless_running(backend, self._key, runs.line, self._ttl, timeout, self._on_conflict, enter)
+
+        entering = enter_unless_running(
+            backend,
+            name=self._key,
+            queue=runs.line,
+            ttl=self._ttl,
+            timeout=timeout,
+            on_conflict=self._on_conflict,
+            enter=functools.partial(runs.enter, by),
         )
+        hold = run_blocking(entering)
+
+        # The period counts from the start of the run.
         record = functools.partial(runs.record, hold, by, backend.now() + self._period)
         return UniqueGuard(hold, self.name, self._on_lost, record)
