@@ -81,7 +81,15 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         self.name: Final = name
         self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # validates the name
-        self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
+
+        self._options = ShareOptions(
+            name=name,
+            member=secrets.token_hex(8),
+            shards=shards,
+            ttl=ttl_seconds(ttl),
+            grace=seconds(grace, "grace"),
+        )
+
         if on_release is not None:
             check_callback(on_release, ["shards"])
         self._on_release = on_release
@@ -100,12 +108,15 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
     def _follow(self) -> Share:
         # This must not refer to `self`: the background task would keep it alive.
-        client, label = self._client, self._label
-        reference, on_release = weakref.ref(self), cast("Any", self._on_release)
+        client = self._client
+        label = self._label
+        reference = weakref.ref(self)
+        on_release = cast("Any", self._on_release)
 
         def on_lost(_shard: object) -> None:
             """Wake up `changes`."""
-            if (following := getattr(reference(), "_following", None)) is not None:
+            following = getattr(reference(), "_following", None)
+            if following is not None:
                 following.notify()
 
         @as_coroutine
@@ -115,9 +126,9 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         return Share(
             client._backend,
             self._options,
-            partial(Shard, on_lost=on_lost),
-            None if on_release is None else release,
-            lambda coroutine: client._background(coroutine, name=f"release {label}"),
+            make_guard=partial(Shard, on_lost=on_lost),
+            on_release=None if on_release is None else release,
+            run_in_background=lambda coroutine: client._background(coroutine, name=f"release {label}"),
         )
 
     def _reopen(self) -> None:
@@ -125,7 +136,11 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
     def close(self) -> None:
         """Leave the group and release all shards, after calling `on_release`. Calling this again has no effect."""
-        following, running = self._following, self._stop()
-        stopped = running is not None and running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
+        following = self._following
+        running = self._stop()
+        if running is None:
+            return
+
+        stopped = running.stop(timeout=self._options.grace + _CLOSE_SECONDS)
         if stopped and following is not None and not following.inherited:
             run_blocking(following.follower.leave())

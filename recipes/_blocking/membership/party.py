@@ -115,7 +115,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
             CallTimeout: On entering the block, if the server does not respond in time.
         """
         member = new_member(self.name, metadata, id)
-        return Membership(self._client, member, KeyLabel("membership", self.name), ttl, timeout)
+        return Membership(self._client, member, KeyLabel("membership", self.name), ttl=ttl, timeout=timeout)
 
     def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.
@@ -133,11 +133,13 @@ class Party(LiveView[PartyMirror, PartyChange]):
         check_int(count, "count", minimum=0)
         backend = self._client._backend
         limit = wait_limit(backend, timeout)
+
         with closing(self._follow()) as mirror:
 
             def expired() -> WaitTimeout:
                 return WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self.name)
 
+            # The first call reads the members, which even a call that does not wait needs time for.
             run_blocking(mirror.next(limit.retrier(backend).request_deadline))
             while len(mirror.members) < count:
                 if not limit.wait:
