@@ -74,10 +74,10 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return self._mirror.revision
 
     def __getitem__(self, key: str | bytes) -> KeyValue:
-        found = self._mirror._values.get(to_bytes(key))
-        if found is None:
+        item = self._mirror._values.get(to_bytes(key))
+        if item is None:
             raise KeyError(key)
-        return found
+        return item
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, (str, bytes)) and self._mirror._values.get(to_bytes(key)) is not None
@@ -109,10 +109,15 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
             ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
         deadline = client_deadline(self._client, timeout)
+
         with self._followed().waking(Mailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
+                # The revision may have changed no cached key, in which case no event will come.
                 run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
-                if mirror.revision < revision and not changed.wait(self._left(deadline)):
+                if mirror.revision >= revision:
+                    continue
+
+                if not changed.wait(self._left(deadline)):
                     text = f"timed out waiting for {self._label} to reach revision {revision}"
                     raise WaitTimeout(text, revision=revision)
         return mirror.snapshot

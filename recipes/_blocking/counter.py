@@ -52,15 +52,16 @@ class Counter(Named):
         period: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
-        bounds = Bounds(
-            None if minimum is None else check_int(minimum, "minimum"),
-            None if maximum is None else check_int(maximum, "maximum"),
-        )
+
+        if minimum is not None:
+            minimum = check_int(minimum, "minimum")
+        if maximum is not None:
+            maximum = check_int(maximum, "maximum")
         check_int(start, "start", minimum=minimum, maximum=maximum)
-        key, options = (
-            self._key,
-            CounterOptions(start, bounds, None if period is None else ttl_seconds(period, "period")),
-        )
+        period_seconds = None if period is None else ttl_seconds(period, "period")
+        options = CounterOptions(start, Bounds(minimum, maximum), period_seconds)
+
+        key = self._key  # the factory must not refer to `self`
         self._stored = PerBackend(client, lambda backend: StoredCounter(backend, key, options, time.time))
 
     def get(self, *, timeout: Timeout = DEFAULT) -> int:
@@ -95,7 +96,9 @@ class Counter(Named):
         """Set the value to `new` if it equals `expected`, and return whether it was set. See `add` for the errors."""
         check_int(expected, "expected")
         check_int(new, "new")
-        return self._swap(lambda value: new if value == expected else None, timeout) is not None
+
+        stored = self._swap(lambda value: new if value == expected else None, timeout)
+        return stored is not None
 
     def update(self, function: Callable[[int], int], *, timeout: Timeout = DEFAULT) -> int:
         """Replace the value with ``function(value)`` and return the result. See `add` for the errors.

@@ -91,18 +91,22 @@ class Reporter(EphemeralBase[ProgressPart]):
         self._finish(PartState.FAILED, error, timeout)
 
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
+        """Replace the live key with one that records the outcome."""
         with self._lock:
             if self._closed:
                 return
             self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
-            part = self._value = replace(self._value, state=state, error=_storable(error))
+            part = replace(self._value, state=state, error=_storable(error))
+            self._value = part
+
         last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:
             # Duplicate or delayed requests are harmless, because only this worker uses these keys.
             ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
-            run_blocking(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
+            retrier = Retrier(self._client._backend, client_deadline(self._client, timeout))
+            run_blocking(retrier.txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # always set for a part
@@ -151,6 +155,7 @@ class Progress(Checked):
         self.job: Final = job
         self._keys = ProgressKeys(job)
         new_part(job, part, total)  # raises if an argument is invalid
+
         self._client = client
         self._total = total
         self._part = part
@@ -170,6 +175,7 @@ class Progress(Checked):
         """
         part = new_part(self._keys.job, self._part, self._total)
         part = run_blocking(prepare_part(self._client, part, time.time(), self._timeout))
+
         reporter = Reporter(self._client, part, self._ttl, time.time)
         try:
             run_blocking(reporter._wait_stored(self._timeout))
@@ -185,12 +191,15 @@ class Progress(Checked):
         return self._reporter
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        reporter, self._reporter = self._reporter, None
+        reporter = self._reporter
+        self._reporter = None
         if reporter is None:
             return
+
         if error is None:
             reporter.finish(timeout=self._timeout)
             return
+
         try:
             reporter.fail(describe_error(error), timeout=self._timeout)
         except CoordError as failure:
@@ -222,7 +231,7 @@ class Progress(Checked):
     def _statuses(self, parts: int) -> Iterator[ProgressStatus]:
         with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             while True:
-                run_blocking(follower.next(None))
+                run_blocking(follower.next(deadline=None))
                 status = follower.status
                 yield status
                 if status.over(parts):

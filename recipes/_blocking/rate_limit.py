@@ -12,10 +12,9 @@ from coord._core.durations import Duration, Timeout, at_least_zero, seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int, check_number
 from coord.errors import UsageError
-from coord.recipes._base.exactly_once.change_log import SECOND
 from coord.recipes._base.recipe import Named, PerBackend, RecipeClient
 from coord.recipes._base.timeouts import acquire_options
-from coord.recipes.rate_limit import MIN_RATE, WAITER_TTL, Rate, TokenBucket, _clients
+from coord.recipes.rate_limit import MAX_RATE, MIN_RATE, WAITER_TTL, Rate, TokenBucket, _clients
 
 
 class RateLimit(Named):
@@ -50,13 +49,22 @@ class RateLimit(Named):
         self, client: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None
     ) -> None:
         super().__init__(client, name)
+
         length = seconds(per, "per")
-        if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
+        if not length or not MIN_RATE <= check_number(rate, "rate") / length <= MAX_RATE:
             raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
-        capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
-        key, speed = self._key, Rate(rate / length, capacity)
-        self._rate, self._per = speed, length
-        self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, speed, time.time))
+
+        if burst is None:
+            capacity = max(1, math.floor(rate))
+        else:
+            capacity = check_int(burst, "burst", minimum=1)
+
+        # The factory must not refer to `self`.
+        key = self._key
+        bucket_rate = Rate(per_second=rate / length, burst=capacity)
+        self._rate = bucket_rate
+        self._per = length
+        self._bucket = PerBackend(client, lambda backend: TokenBucket(backend, key, bucket_rate, time.time))
 
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> Literal[True]:
         """Consume `n` tokens, waiting until they are available, and return True.
@@ -85,7 +93,9 @@ class RateLimit(Named):
         """
         tokens = self._check_request(n)
         self._client._backend.check_reachable()
-        return not run_blocking(self._bucket().take(tokens, self._deadline(DEFAULT)))
+
+        delay = run_blocking(self._bucket().take(tokens, self._deadline(DEFAULT)))
+        return not delay
 
     def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """Return the number of tokens currently available.
@@ -104,6 +114,9 @@ class RateLimit(Named):
         run_blocking(self._bucket().clear(self._deadline(timeout)))
 
     def _check_request(self, n: int) -> int:
-        tokens, backend = check_int(n, "n", minimum=1, maximum=self._rate.burst), self._client._backend
+        """Return `n`. Raise `UsageError` if it is invalid, or if this client uses the name for two limits."""
+        tokens = check_int(n, "n", minimum=1, maximum=self._rate.burst)
+
+        backend = self._client._backend
         _clients.of(backend).check_per(self._key, self._per, backend.now())
         return tokens

@@ -102,6 +102,13 @@ def stm(
     def body(attempt: Attempt) -> Result:
         return call(fn, Transaction(attempt))
 
-    keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
-    runner = TransactionRunner(client._backend, body, isolation_level(isolation), max_attempts, keys, _random.random)
+    keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))  # without duplicates
+    runner = TransactionRunner(
+        backend=client._backend,
+        body=body,
+        level=isolation_level(isolation),
+        max_attempts=max_attempts,
+        prefetch=keys,
+        chance=_random.random,
+    )
     return run_blocking(runner.execute(client_deadline(client, timeout)))

@@ -47,6 +47,7 @@ class Subscription(Reader, Checked):
             raise ClosedError("the subscription was closed")
         if not self._opened:
             raise UsageError("the subscription is not open; use it in a with block or call open()")
+
         limit = wait_limit(self._client._backend, timeout)
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
         receiving = self._next(limit)
