@@ -161,8 +161,9 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
                 for settlement in batch:
                     settlement.claim.unconfirmed.add(settlement.deletes)
 
-    # Otherwise the keeper could notice that a claim was deleted, and report its job as lost.
     sent = backend.now()
+
+    # Stop the keeper's checks of the claims, which would report their deletion as a loss.
     for ticket in tickets:
         backend.unverify(ticket)
 
